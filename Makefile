@@ -56,11 +56,11 @@ NODE_MODULES := server/ui/node_modules/.package-lock.json
 BENCH ?= -write docs/benchmarks.md
 
 # Flags of `make bench-load`; see bin/bench load -help.
-BENCH_LOAD ?= -write docs/benchmarks-load.md
+BENCH_LOAD ?= -write docs/benchmarks.md
 
 # Flags of `make bench-server`, such as -quick or '-only writes'; see
 # bin/bench-server -help.
-BENCH_SERVER ?= -write docs/benchmarks-server.md
+BENCH_SERVER ?= -write docs/benchmarks.md
 
 # Flags of `make bench-scale`, such as '-only heartbeat' or -release; see bin/bench-scale -help.
 BENCH_SCALE ?=

@@ -126,8 +126,8 @@ func TestEveryRow(t *testing.T) {
 		t.Errorf("memory of %v, want three", got.Memory)
 	}
 	text := check.Must(os.ReadFile(page))
-	for _, heading := range []string{"HTTP and gRPC", "Warm-up", "Handshakes", "Load distribution", "TCP", "Latency", "Ingress gateway", "Optional features", "Memory", "Idle host", "Method"} {
-		if !bytes.Contains(text, []byte("\n## "+heading+"\n")) {
+	for _, heading := range []string{"HTTP and gRPC", "Warm-up", "TCP", "Latency", "Optional features", "Memory"} {
+		if !bytes.Contains(text, []byte("\n### "+heading+"\n")) {
 			t.Errorf("the page has no section %q", heading)
 		}
 	}
@@ -179,12 +179,12 @@ func TestLoadSuite(t *testing.T) {
 		"\nThis table was measured separately, on ",
 		"| TCP for 15 s, destination's proxy | mesh-proxy | ",
 		"| TCP for 15 s, destination's proxy | HAProxy | ",
-		"\n## Method\n",
-		"\n## Idle sessions\n",
-		"| recurring burst of 200 | 1 | ",
-		"| session that ends with a reset | 1 | ",
-		"| filling a pool of 200 | whole path | 1 | ",
-		"| new connection, RSA 2048 | 1 | ",
+		"## Under load\n",
+		"\n### Idle sessions\n",
+		"| recurring burst of 200 | ",
+		"| session that ends with a reset | ",
+		"| filling a pool of 200 | whole path | ",
+		"| new connection, RSA 2048 | ",
 	} {
 		if strings.Count(text, want) != 1 {
 			t.Errorf("want %q once in:\n%s", want, text)

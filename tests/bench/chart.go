@@ -9,7 +9,7 @@ import (
 // chartFile is the name of the chart, which is written next to the page.
 const chartFile = "benchmarks.svg"
 
-// chart has the CPU time and latency of every row in which another proxy takes part.
+// chart has the CPU time and latency of every published row in which another proxy takes part.
 func (r *report) chart() plot.Chart {
 	web := plot.Group{Title: "CPU time: HTTP and gRPC"}
 	dedicated := plot.Group{Title: "CPU time: TCP on dedicated connections (default)"}
@@ -19,7 +19,7 @@ func (r *report) chart() plot.Chart {
 	for _, result := range r.Rows {
 		for _, m := range result.row.metrics() {
 			best, found := result.compareWithBest(m)
-			if !found || m.higherIsBetter {
+			if !found || m.higherIsBetter || result.row.section == gatewaySection {
 				continue
 			}
 
@@ -31,8 +31,6 @@ func (r *report) chart() plot.Chart {
 				group = &multiplexed
 			case result.row.section == tcpSection:
 				group = &dedicated
-			case result.row.section == gatewaySection:
-				label = "ingress gateway, " + label
 			}
 			line := plot.Line{Label: label, Peer: best.other, Outcome: string(best.outcome), Ratio: best.ratio}
 			group.Lines = append(group.Lines, line)

@@ -43,7 +43,7 @@ func guardWorkloads() []workload {
 	}
 }
 
-// guard compares the checkout's mesh-proxy with a pinned commit's. docs/benchmarks.md has the method.
+// guard compares the checkout's mesh-proxy with a pinned commit's. tests/README.md has the method.
 type guard struct {
 	base  string
 	plant float64

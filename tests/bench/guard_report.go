@@ -11,20 +11,6 @@ import (
 	"github.com/meshd/meshd/tests/bench/turns"
 )
 
-// guardNote documents the guard on the page that `make bench` writes.
-const guardNote = "## Regression guard\n\n" +
-	"`make bench-guard` fails if mesh-proxy uses over 3% more CPU time per request than the baseline commit in `tests/bench/guard.go`. " +
-	"It takes up to 150 seconds, and needs the git history and an idle machine with two CPUs.\n" +
-	"Add `GUARD='-base HEAD~3'` to compare with another commit, or `GUARD='-plant 5'` to inject a 5% slowdown, which must fail.\n\n" +
-	"The guard uses the same [method](#method), but with turns of 2 to 5 ms, and too few connections for links to be shared. " +
-	"Its control is a second copy of the baseline, and its samples are saved in `bin/bench-guard.json`. " +
-	"If strace is installed, it also counts system calls.\n\n" +
-	"| result | condition | exit code of `bin/bench guard` |\n" +
-	"|---|---|---|\n" +
-	"| pass | For HTTP/1.1 and HTTP/2, the control is within 2% and the checkout's interval ends at or below 1.03. | 0 |\n" +
-	"| fail | For either protocol, the control is within 2% and the checkout's whole interval is above 1.03. | 1 |\n" +
-	"| inconclusive | Time ran out. Stop other processes, or add `-limit 10m`. | 3 |\n"
-
 // report prints the results, and writes the samples to the JSON file.
 func (g *guard) report(w io.Writer) error {
 	table := harness.Table{

@@ -15,8 +15,7 @@ import (
 // limitedName is mesh-proxy with a rate limit for every service.
 const limitedName = "limited"
 
-const limitedNote = "**limited** is mesh-proxy with `total`, `per_source` and `per_header` rate limits that are never reached. Exchanging shares with the agent is excluded."
-
+// addLimits gives a plan `total`, `per_source` and `per_header` rate limits that are never reached.
 func addLimits(plan *proxy.Config) {
 	high := traffic.Rate{Count: 50_000_000, Period: time.Second}
 	limit := traffic.RateLimit{Total: high, PerSource: high, PerHeader: traffic.HeaderRate{Name: "host", Rate: high}}

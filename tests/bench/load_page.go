@@ -9,71 +9,14 @@ import (
 	"github.com/meshd/meshd/tests/bench/load"
 )
 
-const loadUsage = "```sh\n" +
-	"make bench-load                                  # 22 minutes; regenerates this page\n" +
-	"make bench-load BENCH_LOAD='-only resets -json=' # one row, without saving it\n" +
-	"make bench-load BENCH_LOAD='-only overload -update docs/benchmarks-load.md' # replaces one table\n" +
-	"```\n\n" +
-	"The benchmark needs root, an idle machine with two CPUs, the cgroup CPU controller, and a limit of 20,000 " +
-	"open files. `-mesh-proxy` and `-base` accept a binary that has `meshd` and `meshctl` next to it.\n" +
-	"Results are saved in `bin/bench-load.json` during the run. `-update` needs all rows of a table.\n" +
-	"Afterward, run `go test ./tests/bench/headline -update` to update the README.\n"
-
-// loadPage is the load suite's report as documentation.
-func (r *report) loadPage() harness.Page {
-	return harness.Page{
-		Title: "Load benchmarks",
-		Intro: "This page shows how mesh-proxy handles overload, bursts and idle sessions, and what capture and the " +
-			"gateway cost. For established traffic, see the [proxy benchmarks](benchmarks.md).",
-		Date: r.Date, Facts: r.facts(), Method: r.loadMethod(), Usage: loadUsage,
-		Tables: []harness.Table{
-			r.overloadTable(),
-			r.cpuTable(tcpSection, "Bursts and resets",
-				"CPU time per TCP session, for two hops with mutual TLS. Each ratio is mesh-proxy's CPU time divided "+
-					"by the other's, with a 95% confidence interval. Below 1, mesh-proxy wins. Losses are bold."),
-			r.idleSessionTable(),
-			r.captureTable(),
-			r.gatewayTable(),
-		},
-	}
-}
-
-func (r *report) loadMethod() []string {
-	spike := fullSpike(shortSpike)
-
-	return []string{
-		"**Contenders, turns and ratios** follow the [proxy benchmarks](benchmarks.md#method). *base* is the release " +
-			"that is listed with the run, and *control* is a second copy of mesh-proxy. Every proxy gives a TCP " +
-			"session a dedicated connection between the hops. HAProxy and Envoy resume TLS sessions.",
-		fmt.Sprintf("**Capacity:** A cgroup limits the bottleneck to %d%% of a core, or an HTTP destination to %d%%, in "+
-			"periods of 100 ms. Capacity "+
-			"is the rate of successful calls that %d callers reach under that limit, calling back to back for %s "+
-			"through warm proxies. Each call opens a connection, fetches 100 B, and times out after %s. The HTTP "+
-			"service and the TCP service each have five instances. A faster proxy gets a larger spike.",
-			bottleneckPercent, httpDestinationPercent, load.CapacityCallers, spike.Calibration, spike.Timeout),
-		fmt.Sprintf("**Overload:** Calls start on schedule, whether or not earlier ones have finished. Goodput counts "+
-			"only the calls that succeed before the spike ends. A proxy has recovered once %.0f%% of the calls that "+
-			"start in each second succeed, for %s in a row. The measurement ends then, or if the recovery takes over "+
-			"%.0fs. The contenders run at the same time. "+
-			"*Client delay* is the p99 of how late calls started. Above %s, the result is inconclusive.",
-			100*load.HealthyShare, spike.Stable, maxRecovery.Seconds(), maxClientDelay),
-		fmt.Sprintf("**Load shedding:** mesh-proxy has its default settings. In the overload rows, HAProxy and Envoy "+
-			"are tuned for this traffic, and queue calls beyond %d connections per instance. HAProxy queues them for "+
-			"one second, with `abortonclose`. Envoy's circuit breakers allow %d queued requests, and as many TCP "+
-			"sessions.", shedAbove, envoyCalls),
-		fmt.Sprintf("**Bursts** open all their connections, fetch 100 B on each, close them, and recur after at least "+
-			"%s. The first isn't measured: see [TCP](benchmarks.md#tcp) for a first burst. "+
-			"**Resets** come from a client that sets `SO_LINGER` to 0. Both call one instance.", burstPause),
-		fmt.Sprintf("**Idle sessions** have each carried one request. All contenders idle at the same time. After %s, "+
-			"their CPU usage is measured for %s, and then their memory. CPU usage excludes the kernel's keepalive timers. "+
-			"Latency is measured separately, one contender at a time, with %d HTTP requests at %d per second. "+
-			"They start after %s for mesh-proxy's garbage collection, or %s for HAProxy and Envoy.",
-			r.Parameters.IdleFor, r.Parameters.IdleWindow, probeRequests, probeRate, r.Parameters.IdleFor, peerIdleFor),
-		fmt.Sprintf("**Capture:** Each contender has a real server and two hosts with agents, in network namespaces "+
-			"on a bridge. The adopted services run on the destination host. Up to %d are enforced, including the one "+
-			"that is called, and the rest are closed. Requests fetch 100 B on 16 connections at full load. A pool "+
-			"opens one connection at a time, and sends one request on each. Only the proxies restart between "+
-			"samples. HAProxy and Envoy are absent, because they don't set up capture themselves.", enforcedServices),
+// loadTables returns the load suite's tables.
+func (r *report) loadTables() []harness.Table {
+	return []harness.Table{
+		r.overloadTable(),
+		r.cpuTable(tcpSection, "Bursts and resets", "CPU time per TCP session. For a first burst, see [TCP](#tcp)."),
+		r.idleSessionTable(),
+		r.captureTable(),
+		r.gatewayTable(),
 	}
 }
 
@@ -94,9 +37,11 @@ func (r *report) singleRows(s section, cells func(result *rowResult, name string
 func (r *report) overloadTable() harness.Table {
 	return harness.Table{
 		Title: "Overload",
-		Intro: fmt.Sprintf("One proxy is short of CPU. Traffic rises from %.1f to %.1f times the contender's own "+
-			"measured capacity, and then drops back. These are single measurements, so compare mesh-proxy "+
-			"with its control to see the noise.", load.NormalLoad, load.SpikeLoad),
+		Intro: fmt.Sprintf("One proxy is limited to %d%% of a core, or to %d%% as the destination of HTTP calls, and each call opens a connection. "+
+			"Traffic rises from %.1f to %.1f times that proxy's own capacity, so a faster proxy gets a larger spike. "+
+			"Goodput counts the calls that succeed during the spike, and recovery lasts until %.0f%% succeed again. "+
+			"mesh-proxy has its defaults, while HAProxy and Envoy are tuned for this traffic. These are single, noisy measurements.",
+			bottleneckPercent, httpDestinationPercent, load.NormalLoad, load.SpikeLoad, 100*load.HealthyShare),
 		Columns: []string{
 			"spike and bottleneck", "proxy", "capacity", "success before", "goodput", "÷ capacity", "recovery", "client delay",
 		},
@@ -154,9 +99,8 @@ func quotientText(dividend, divisor float64) string {
 func (r *report) captureTable() harness.Table {
 	table := harness.Table{
 		Title: "Capture",
-		Intro: "CPU time per HTTP request, or per connection of a pool, to an adopted address. *uncaptured* is the " +
-			"same build with capture off, called through an explicit upstream. The *whole path* adds the client, the " +
-			"application and the agents, because firewall rules run in the process that sends a packet.",
+		Intro: "CPU time per HTTP request or new connection to an adopted address, compared with an explicit upstream. " +
+			"The *whole path* adds the client, the application and the agents, because firewall rules run in the process that sends a packet.",
 		Columns: []string{"traffic", "CPU time of", "samples", meshName},
 	}
 

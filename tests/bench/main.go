@@ -2,8 +2,8 @@
 // copy of itself, in one run on one machine. All of them do the same work in short turns.
 //
 // It reports wins and losses, and fails for neither. Its subcommand guard fails if the
-// checkout's mesh-proxy is slower than a pinned commit's. See docs/benchmarks.md.
-// Its subcommand load measures the rows of docs/benchmarks-load.md.
+// checkout's mesh-proxy is slower than a pinned commit's. Its subcommand load measures
+// overload, bursts, idle sessions, capture and the gateway. See docs/benchmarks.md and DESIGN.md.
 package main
 
 import (

@@ -89,7 +89,7 @@ func parse(args []string, out io.Writer) (o options, err error) {
 	all, full := o.suite.rowNames()
 	harness.Choice(fs, &o.only, "only", "the `rows` to measure", all...)
 	only := fs.Lookup("only")
-	o.only, only.Usage = nil, strings.Replace(only.Usage, "default all", "default the rows of "+defaults.page, 1)
+	o.only, only.Usage = nil, strings.Replace(only.Usage, "default all", "default the rows of a full run", 1)
 	harness.Choice(fs, &o.peers, "peers", "the `contenders` in addition to mesh-proxy, its control and the direct call", append(columns(), roundRobinName)...)
 	cpus := fs.String("cpus", string(pinned), "`mode`: pinned gives the proxies one CPU, and the client and backend another; unpinned shares all")
 	fs.DurationVar(&o.limit, "limit", 0, "how long to measure each row at most (default 1m with -only and without -total)")
@@ -100,7 +100,7 @@ func parse(args []string, out io.Writer) (o options, err error) {
 	fs.DurationVar(&o.IdleWindow, "idle-window", defaults.idleWindow, "how long idle CPU usage is measured")
 	fs.IntVar(&o.Rate, "rps", 1000, "requests per second to slow or failing instances")
 	fs.DurationVar(&o.TroubledFor, "outlier-window", 3*time.Second, "length of one measurement with slow or failing instances")
-	o.files.AddFlags(fs, defaults.json, defaults.page)
+	o.files.AddFlags(fs, defaults.json)
 	if o.suite == loadSuite {
 		fs.StringVar(&o.update, "update", "", "replace only the measured tables of this `file`, each with its own date and versions")
 	}

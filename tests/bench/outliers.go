@@ -255,13 +255,11 @@ func summarize(answers []answer) outlierResult {
 func (r *report) outlierTable() harness.Table {
 	out := harness.Table{
 		Title: "Slow and failing instances",
-		Intro: fmt.Sprintf("The client sends %d requests/s, without retries, to instances that normally respond in %s. The measurement starts two seconds into the failure and lasts %s. "+
-			"mesh-proxy uses its defaults, and %s is mesh-proxy with that load balancer. "+
-			"Envoy runs as one hop with the settings that meshd gives it: least-request load balancing, and immediate ejection of up to half of the instances. "+
-			"Like mesh-proxy, it first ejects an instance for one second, and then probes it with a few requests. "+
-			"%s keeps Envoy's default of 30 seconds, which outlasts the measurement. "+
-			"Latency covers successful requests, and ejections include failed probes.",
-			r.Parameters.Rate, serviceTime, r.Parameters.TroubledFor, roundRobinName, envoy30sName),
+		Intro: fmt.Sprintf("The client sends %d requests/s, without retries, to instances that normally respond in %s. "+
+			"Each row is a single measurement of %s, which starts two seconds into the failure. "+
+			"Envoy has the settings that meshd gives it, so it first ejects an instance for one second, like mesh-proxy. "+
+			"%s keeps Envoy's default of 30 seconds, which outlasts the measurement.",
+			r.Parameters.Rate, serviceTime, r.Parameters.TroubledFor, envoy30sName),
 		Columns: []string{"failure", "proxy", "success rate", "traffic to the bad instance", "p99, ms", "÷ p99 of healthy instances", "ejections"},
 	}
 	for _, o := range r.Outliers {

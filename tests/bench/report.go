@@ -181,12 +181,12 @@ func (r *report) write(w io.Writer, o options) error {
 		}
 	}
 
-	page := r.page()
+	published, others := r.tables()
 
 	// The files come first, so that a closed terminal doesn't lose the results.
 	return errors.Join(
-		o.files.WritePage(page),
-		r.updatePage(o.update, page),
-		harness.WriteText(w, lines, append(page.Tables, r.detailTable(), r.ratioTable())),
+		o.files.WriteSection(r.pageSection()),
+		r.updatePage(o.update),
+		harness.WriteText(w, lines, append(published, others...)),
 	)
 }

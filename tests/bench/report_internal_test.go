@@ -15,7 +15,7 @@ import (
 
 // inventedReport has every row of a full run. In each, mesh-proxy costs 30 µs and adds 0.2 ms, and the machine's speed drifts.
 func inventedReport() *report {
-	r := &report{Memory: []memoryResult{{Name: meshName, Near: 5 << 20}}}
+	r := &report{Versions: []string{"mesh-proxy v9, go1.27"}, Memory: []memoryResult{{Name: meshName, Near: 5 << 20}}}
 	costs := map[string]float64{directName: 0, baseName: 36, haproxyName: 60, haproxyH2Name: 40, envoyName: 20}
 	for _, w := range rows() {
 		result := &rowResult{row: w, Name: w.name, Counts: map[string]counts{meshName: {Syscalls: new(11.5), Busiest: new(1.2)}}}
@@ -49,20 +49,21 @@ func wantLines(t *testing.T, text string, lines ...string) {
 
 // The page shows paired ratios, and has everything that the README quotes.
 func TestPage(t *testing.T) {
-	page := string(inventedReport().page().Markdown())
+	page := inventedReport().pageSection().Markdown()
 	wantLines(t, page,
-		"| traffic | samples | mesh-proxy | system calls | ÷ control | ÷ base | ÷ HAProxy | ÷ HAProxy-h2 | ÷ Envoy | ÷ Envoy-h2 | ÷ nghttpx |\n",
-		"| HTTP/1.1, 100 B | 7 | 30.0 µs | 11.5 | 1.000 (1.000 to 1.000) | 0.833 (0.833 to 0.833) | 0.500 (0.500 to 0.500) | 0.750 (0.750 to 0.750) | **1.500 (1.500 to 1.500)** | 1.000 (1.000 to 1.000) | – |\n",
-		"| 2.4% (1.20×) | ",
-		"| next to downloads at equal rates | ratio of p99 | ",
-		"| next to two downloads | ratio of p99 | ",
-		"| next to two downloads | ratio of download GB/s | – | – | 1.000 (1.000 to 1.000) | **0.833 (0.833 to 0.833)** | ",
-		"| burst of 100 with no link | ratio of p90 | ",
-		"| base | 7 | 0.000% | 36.000% | 36.000% | 0.833 (0.833 to 0.833) |\n",
-		"| bulk transfer | 7 | 0.03 s/GB | ",
-		"| HTTP/1.1 at 1,000 requests/s | added median | 0.00 | 0.20 | 0.20 | 0.24 | 0.40 | ",
-		"| HTTP/1.1 at 1,000 requests/s | ratio of added medians | – | – | 1.000 (1.000 to 1.000) | 0.833 (0.833 to 0.833) | 0.500 (0.500 to 0.500) | ",
+		"| traffic | mesh-proxy | ÷ HAProxy | ÷ HAProxy-h2 | ÷ Envoy | ÷ Envoy-h2 | ÷ nghttpx |\n",
+		"| HTTP/1.1, 100 B | 30.0 µs | 0.500 (0.500 to 0.500) | 0.750 (0.750 to 0.750) | **1.500 (1.500 to 1.500)** | 1.000 (1.000 to 1.000) | – |\n",
+		"| next to downloads at equal rates | p99 | ",
+		"| next to two downloads | download GB/s | 0.00 | **0.500 (0.500 to 0.500)** | ",
+		"| burst of 100 with no link | p90 | ",
+		"| bulk transfer | 0.03 s/GB | ",
+		"| HTTP/1.1 at 1,000 requests/s | added median | 0.20 | 0.500 (0.500 to 0.500) | ",
 	)
+	for _, never := range []string{"| control", "÷ control", "| base", "÷ base", "system calls", "Handshakes", "Idle host", "Ingress gateway"} {
+		if strings.Contains(page, never) {
+			t.Errorf("the page has %q", never)
+		}
+	}
 	wantLines(t, readmeSection(t, page),
 		"50% more for small HTTP/1.1 requests (Envoy)",
 		"add 0.20 ms to the median latency",
@@ -70,15 +71,26 @@ func TestPage(t *testing.T) {
 	)
 }
 
-// readmeSection summarizes a proxy page together with the other published pages.
-func readmeSection(t *testing.T, page string) string {
+// The printed report has what the page leaves out.
+func TestPrintedReport(t *testing.T) {
+	var out strings.Builder
+	check.NoError(t, inventedReport().write(&out, options{}))
+	wantLines(t, strings.Join(strings.Fields(out.String()), " "),
+		"HTTP/1.1, 100 B 7 30.0 µs 11.5 1.000 (1.000 to 1.000) 0.833 (0.833 to 0.833) ",
+		" Handshakes ",
+		" 2.4% (1.20×) ",
+		"base 7 0.000% 36.000% 36.000% 0.833 (0.833 to 0.833) ",
+		"HTTP/1.1 at 1,000 requests/s added median 0.00 0.20 0.20 0.24 0.40 ",
+	)
+}
+
+// readmeSection summarizes a proxy section together with the other published sections.
+func readmeSection(t *testing.T, proxy string) string {
 	t.Helper()
 
-	summary, err := headline.Summarize(headline.Pages{
-		Proxy:  page,
-		Load:   string(check.Must(os.ReadFile("../../docs/benchmarks-load.md"))),
-		Server: string(check.Must(os.ReadFile("../../docs/benchmarks-server.md"))),
-	})
+	sections := headline.Split(string(check.Must(os.ReadFile("../../docs/benchmarks.md"))))
+	sections.Proxy = proxy
+	summary, err := headline.Summarize(sections)
 	check.NoError(t, err)
 
 	return summary.Section
@@ -94,7 +106,7 @@ func TestPageWithoutEnoughSamples(t *testing.T) {
 		}
 	}
 
-	page := string(r.page().Markdown())
+	page := r.pageSection().Markdown()
 	wantLines(t, page, "inconclusive, with too few samples: http1 (5), rate (0)\n", "inconclusive: 1. ")
 
 	wantLines(t, readmeSection(t, page), "inconclusive for small HTTP/1.1 requests")

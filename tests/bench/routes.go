@@ -19,10 +19,8 @@ const routedName = "routed"
 // rewrittenPath exists only by a rule.
 const rewrittenPath = "/old"
 
-const routedNote = "**routed** is mesh-proxy with a service policy (two subsets, timeouts, three attempts on 5xx) and a five-rule route for every service. " +
-	"Requests skip the path, header, query and regular expression rules, and match an 80/20 split. No `baggage` is added."
-
-// addRoutes gives each cluster of a plan what routedNote says.
+// addRoutes gives each cluster of a plan a service policy (two subsets, timeouts, three attempts on 5xx) and a five-rule route.
+// Requests skip the path, header, query and regular expression rules, and match an 80/20 split. No baggage is added.
 func addRoutes(plan *proxy.Config) {
 	to := func(subset string, weight int) traffic.Destination {
 		return traffic.Destination{Backend: traffic.Backend{Subset: subset}, Weight: &weight}

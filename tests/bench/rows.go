@@ -117,7 +117,7 @@ func rows() []row {
 	gateways := []string{baseName, haproxyName, envoyName, nginxName}
 	return append(all,
 		row{
-			name: "gateway", peers: gateways, section: gatewaySection,
+			name: "gateway", extra: true, peers: gateways, section: gatewaySection,
 			workload: workload{title: "HTTP/1.1, 100 B", scenario: ingress, job: small, requests: 128, warmup: 3, rounds: 24, prime: 96},
 		},
 		row{

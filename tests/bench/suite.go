@@ -8,8 +8,8 @@ import (
 	"github.com/meshd/meshd/tests/bench/load"
 )
 
-// A suite is a set of rows that are measured together, and have their own page in the manual.
-// The zero value is the proxy suite of docs/benchmarks.md.
+// A suite is a set of rows that are measured together, and have their own section in docs/benchmarks.md.
+// The zero value is the proxy suite.
 type suite string
 
 // loadSuite covers overload, bursts, idle sessions, capture and the gateway. Its name is its subcommand.
@@ -23,7 +23,7 @@ const (
 
 // suiteDefaults are the flag defaults that depend on the suite.
 type suiteDefaults struct {
-	json, page        string
+	json              string
 	total, idleWindow time.Duration
 	idleConns         int
 	idleFor           time.Duration
@@ -32,14 +32,14 @@ type suiteDefaults struct {
 func (s suite) defaults() suiteDefaults {
 	if s == loadSuite {
 		return suiteDefaults{
-			json: "bin/bench-load.json", page: "docs/benchmarks-load.md",
+			json:  "bin/bench-load.json",
 			total: 21*time.Minute + 30*time.Second, idleWindow: 150 * time.Second, idleConns: 8000,
 			idleFor: 35 * time.Second, // mesh-proxy collects for the last time about 25 s after the sessions go idle
 		}
 	}
 
 	return suiteDefaults{
-		json: "bin/bench.json", page: "docs/benchmarks.md",
+		json:  "bin/bench.json",
 		total: 45 * time.Minute, idleWindow: 2 * time.Minute, idleConns: 1000,
 		idleFor: 25 * time.Second,
 	}
@@ -119,6 +119,5 @@ func shortGatewayRows() []row {
 		gateways[i].rounds /= 3
 	}
 
-	slices.Reverse(gateways) // the proxy suite publishes the first one too, so a short run can best spare it
 	return gateways
 }

@@ -4,48 +4,41 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
-	"strings"
 
 	"github.com/meshd/meshd/tests/bench/figure"
 	"github.com/meshd/meshd/tests/bench/harness"
 )
 
-// tables returns the tables of the documentation page.
-func (r *report) tables() []harness.Table {
-	return []harness.Table{
-		r.cpuTable(httpSection, "HTTP and gRPC",
-			"CPU time per request in the steady state, for two hops with mutual TLS. Rows without a rate run at full load. "+
-				"Each ratio is mesh-proxy's CPU time divided by the other's, with a 95% confidence interval. Below 1, mesh-proxy wins. Losses are bold.\n\n"+
-				"A *realistic* request is an HTTP/1.1 POST of 2 KiB with 15 headers, including a 1 KiB token, and gets a 1 KiB response. "+
-				"In *unpinned* rows, the proxies, the client and the backend share all CPUs."),
-		r.cpuTable(warmupSection, "Warm-up",
-			"CPU time per request for the first requests through new proxies, including the TLS handshakes that fill their connection pools."),
-		r.handshakeTable(),
-		r.balanceTable(),
-		r.cpuTable(tcpSection, "TCP",
-			"CPU time for two hops with mutual TLS. Each Redis connection keeps one `GET` of 100 B in flight to a single real server. "+
-				"A new connection fetches 100 B from one of five instances. "+
-				"By default, each session has a dedicated connection between the hops, as with HAProxy and Envoy. "+
-				"In *multiplexed* rows, the service sets [`multiplex = true`](reference/traffic.md#multiplexing), which compares with Envoy-h2's HTTP/2 tunnels. "+
-				"Every proxy gets the same warm-up:\n\n"+
-				"- *Warm* connections follow others that have just closed.\n"+
-				"- *Cold* connections and *bursts* are measured once a link exists. "+
-				fmt.Sprintf("First, the client opens %d connections one by one (%d per instance on average), and sends one request on each. ", linkWarmup, linkWarmup/endpoints)+
-				"These and all later connections stay open, so no link is idle. Every proxy therefore starts with a TLS session ticket, and resumes sessions.\n"+
-				"- The *very first connection* and the burst with *no link* go to a service that the running proxy has never called, "+
-				"so they start without a link or a ticket. Later connections of that burst may resume."),
-		r.latencyTable(),
-		r.gatewayTable(),
-		r.featureTable(), r.memoryTable(), r.idleHostTable(), r.outlierTable(),
+// tables returns the tables that the manual publishes, and those that are only printed.
+func (r *report) tables() (published, others []harness.Table) {
+	others = []harness.Table{r.detailTable(), r.ratioTable()}
+	if r.Suite == loadSuite {
+		return r.loadTables(), others
 	}
+
+	published = []harness.Table{
+		r.cpuTable(httpSection, "HTTP and gRPC",
+			"CPU time per request in the steady state, at full load unless a row has a rate. "+
+				"A *realistic* request is an HTTP/1.1 POST of 2 KiB with 15 headers, and gets a 1 KiB response."),
+		r.cpuTable(warmupSection, "Warm-up",
+			"CPU time for the first requests through new proxies, including the TLS handshakes that fill their connection pools."),
+		r.cpuTable(tcpSection, "TCP",
+			"CPU time per Redis `GET`, connection or gigabyte. *Multiplexed* rows set [`multiplex = true`](reference/traffic.md#multiplexing). "+
+				"A *warm* connection follows one that has just closed. *Cold* connections and bursts find no idle link between the proxies, but can resume a TLS session. "+
+				"The *very first connection* and the burst with *no link* go to a service that the proxy has never called."),
+		r.latencyTable(), r.featureTable(), r.memoryTable(), r.outlierTable(),
+	}
+
+	// The load suite publishes the gateway, and the server benchmark an idle host.
+	return published, append([]harness.Table{
+		r.handshakeTable(), r.balanceTable(), r.latencyDetailTable(), r.gatewayTable(), r.idleHostTable(),
+	}, others...)
 }
 
 func (r *report) gatewayTable() harness.Table {
 	return r.cpuTable(gatewaySection, "Ingress gateway",
-		"CPU time of a gateway that terminates TLS 1.3, sets `X-Forwarded-For`, and forwards over mutual TLS. "+
-			"It excludes the second hop. "+
-			"Per-client limits and compression are off. Clients use X25519, and don't resume TLS sessions unless a row says so. "+
-			"In a *resumed* row, every gateway issues session tickets, and the client verifies that each connection resumed.")
+		"CPU time of a gateway that terminates TLS 1.3 and forwards over mutual TLS, without the second hop. "+
+			"Per-client limits and compression are off. Clients resume TLS sessions only where a row says so.")
 }
 
 // choose returns the rows that match, and their contenders.
@@ -140,33 +133,45 @@ func (r *report) balanceTable() harness.Table {
 
 func (r *report) latencyTable() harness.Table {
 	results, names := r.choose(func(w row) bool { return w.latency })
+	names = slices.DeleteFunc(names, func(name string) bool { return name == meshName || name == directName })
 	out := harness.Table{
-		Title: "Latency", Columns: append([]string{"traffic", "figure"}, names...),
-		Intro: "Latency of a request for 100 B through two hops, in ms. A ratio is mesh-proxy's figure divided by the other's. " +
-			"*Added* latency is the difference from a direct call. Downloads are 8 MiB each, and *two downloads* repeat as fast as they can, so a faster proxy carries more. " +
-			"At *equal rates*, one download starts with every 80th request, which is about 0.1 GB/s for every proxy. " +
-			"Loss and delay apply to each direction between the hops, at 2,000 requests/s.",
+		Title: "Latency", Columns: []string{"traffic", "figure", meshName},
+		Intro: "Latency of a request for 100 B, in ms. *Added* latency is the difference from a direct call. " +
+			"Downloads are 8 MiB each: *two downloads* repeat as fast as they can, and *equal rates* are about 0.1 GB/s for every proxy. " +
+			"Loss and delay apply to each direction between the hops.",
 	}
+	for _, name := range names {
+		out.Columns = append(out.Columns, "÷ "+name)
+	}
+
 	for _, result := range results {
-		addLine := func(title string, cell func(name string) string) {
-			line := []string{result.row.title, title}
+		for _, m := range result.row.latencyMetrics() {
+			line := []string{result.row.title, m.name, result.medianText(meshName, m.value, "%.2f")}
 			for _, name := range names {
-				line = append(line, cell(name))
+				line = append(line, result.compare(name, m).cell())
 			}
 			out.Rows = append(out.Rows, line)
 		}
+	}
+	return out
+}
 
-		for _, m := range result.row.latencyMetrics() {
-			addLine(m.name, func(name string) string { return result.medianText(name, m.value, "%.2f") })
-			addLine("ratio of "+strings.Replace(m.name, "median", "medians", 1), func(name string) string {
-				if name == meshName || name == directName {
-					return figure.Missing
-				}
-				return result.compare(name, m).cell()
-			})
-		}
+// latencyDetailTable has every contender's own latency.
+func (r *report) latencyDetailTable() harness.Table {
+	results, names := r.choose(func(w row) bool { return w.latency })
+	out := harness.Table{Title: "Latency by contender, in ms", Columns: append([]string{"traffic", "figure"}, names...)}
+	for _, result := range results {
+		metrics := result.row.latencyMetrics()
 		if result.row.added {
-			addLine("client's own delay, p99", func(name string) string { return result.medianText(name, clientDelay, "%.2f") })
+			metrics = append(metrics, metric{name: "client's own delay, p99", value: clientDelay})
+		}
+
+		for _, m := range metrics {
+			line := []string{result.row.title, m.name}
+			for _, name := range names {
+				line = append(line, result.medianText(name, m.value, "%.2f"))
+			}
+			out.Rows = append(out.Rows, line)
 		}
 	}
 	return out
@@ -177,7 +182,8 @@ func (r *report) featureTable() harness.Table {
 	names = slices.DeleteFunc(names, func(name string) bool { return name == meshName })
 	out := harness.Table{
 		Title: "Optional features", Columns: append([]string{"traffic"}, names...),
-		Intro: "CPU time with a feature, divided by the CPU time without it.\n\n- " + routedNote + "\n- " + tracedNote + "\n- " + limitedNote,
+		Intro: "The proxies' CPU time with a feature, divided by their CPU time without it: a five-rule route with subsets and retries, " +
+			"the default `tracing` settings, or three rate limits that are never reached.",
 	}
 
 	// These ratios have mesh-proxy as the divisor.
@@ -202,8 +208,8 @@ func (r *report) featureTable() harness.Table {
 func (r *report) memoryTable() harness.Table {
 	out := harness.Table{
 		Title: "Memory", Columns: []string{"proxy", "caller's proxy", "destination's proxy", "per idle connection"},
-		Intro: fmt.Sprintf("Private memory (`Pss_Anon` plus `Pss_Shmem`) of configured proxies after %s without traffic. "+
-			"The last column is the average over %d mutual TLS connections that served one request and then sat idle.", r.Parameters.IdleFor, r.Parameters.IdleConns),
+		Intro: fmt.Sprintf("Private memory after %s without traffic, and the average over %d idle connections. These are single measurements.",
+			r.Parameters.IdleFor, r.Parameters.IdleConns),
 	}
 	mebibytes := func(n uint64) string { return fmt.Sprintf("%.1f MiB", float64(n)/(1<<20)) }
 	for _, m := range r.Memory {
@@ -236,7 +242,7 @@ func (r *report) idleHostTable() harness.Table {
 	return out
 }
 
-// ratioTable has every ratio, including the inconclusive ones. It is printed, but not published.
+// ratioTable has every ratio, including the inconclusive ones.
 func (r *report) ratioTable() harness.Table {
 	out := harness.Table{Title: "All ratios", Columns: []string{"row", "figure", "mesh-proxy ÷", "samples", "ratio", "outcome"}}
 	for _, result := range r.Rows {
@@ -257,7 +263,7 @@ func (r *report) ratioTable() harness.Table {
 	return out
 }
 
-// detailTable has every contender's own figures. It is printed, but not published.
+// detailTable has every contender's own figures.
 func (r *report) detailTable() harness.Table {
 	out := harness.Table{
 		Title:   "Details",

@@ -13,8 +13,7 @@ import (
 // tracedName is mesh-proxy with tracing.
 const tracedName = "traced"
 
-const tracedNote = "**traced** is mesh-proxy with the default `tracing` settings: spans for 1% of requests, and OpenTelemetry metrics for all of them. The agent's export work is excluded."
-
+// tracedPlan has the default settings: spans for 1% of requests, and OpenTelemetry metrics for all of them.
 func tracedPlan() *proxy.Tracing { return new(otlp.Config).Plan() }
 
 func addTracing(plan *proxy.Config) { plan.Tracing = tracedPlan() }

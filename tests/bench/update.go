@@ -5,12 +5,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
-	"strings"
-
-	"github.com/meshd/meshd/tests/bench/harness"
 )
-
-const methodHeading = "\n## Method\n"
 
 // validateUpdate rejects an -update that would drop rows from a table, before any time is spent on measuring.
 func (o options) validateUpdate() error {
@@ -30,8 +25,8 @@ func (o options) validateUpdate() error {
 	return nil
 }
 
-// updatePage replaces the measured tables and the method in a published page. An empty path updates nothing.
-func (r *report) updatePage(path string, measured harness.Page) error {
+// updatePage replaces the measured tables in a published page. An empty path updates nothing.
+func (r *report) updatePage(path string) error {
 	if path == "" {
 		return nil
 	}
@@ -46,19 +41,9 @@ func (r *report) updatePage(path string, measured harness.Page) error {
 		return err
 	}
 
-	page, _, _ := strings.Cut(string(data), methodHeading)
-	for _, table := range measured.Tables {
-		if len(table.Rows) == 0 {
-			continue
-		}
-
-		// The top of the page describes another run.
-		table.Intro += fmt.Sprintf("\n\nThis table was measured separately, on %s: %s.", r.Date, strings.Join(measured.Facts, "; "))
-		if page, err = table.ReplaceIn(page); err != nil {
-			return fmt.Errorf("update %s: %w", path, err)
-		}
+	page, err := r.pageSection().UpdateIn(string(data))
+	if err != nil {
+		return fmt.Errorf("update %s: %w", path, err)
 	}
-
-	_, method, _ := strings.Cut(string(measured.Markdown()), methodHeading)
-	return os.WriteFile(path, []byte(page+methodHeading+method), 0o644)
+	return os.WriteFile(path, []byte(page), 0o644)
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/meshd/meshd/tests/bench/harness"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 func TestParse(t *testing.T) {
@@ -50,35 +51,52 @@ func TestReport(t *testing.T) {
 	if diff := cmp.Diff(want, text.String()); diff != "" {
 		t.Errorf("text (-want +got):\n%s", diff)
 	}
-	page := harness.Page{
-		Title: "Benchmarks", Intro: "What it is.", Date: "2030-01-31",
-		Facts: []string{"2 CPUs"}, Tables: tables, Method: []string{"So."}, Usage: "make bench\n",
-	}
-	want = "# Benchmarks\n\nWhat it is.\n\nMeasured on 2030-01-31:\n\n- 2 CPUs\n" +
-		"\n## Writes\n\nIn one round.\n\n| store | writes/s |\n|---|---|\n| meshd | 12 |\n| another | 7 |\n" +
-		"\n## Method\n\n- So.\n\n## Run the benchmarks\n\nmake bench\n"
-	if diff := cmp.Diff(want, string(page.Markdown())); diff != "" {
-		t.Errorf("page (-want +got):\n%s", diff)
+	section := harness.Section{Title: "Servers", Intro: "What it is.", Date: "2030-01-31", Facts: []string{"2 CPUs"}, Tables: tables}
+	want = "## Servers\n\nWhat it is.\n\nMeasured on 2030-01-31:\n\n- 2 CPUs\n" +
+		"\n### Writes\n\nIn one round.\n\n| store | writes/s |\n|---|---|\n| meshd | 12 |\n| another | 7 |\n"
+	if diff := cmp.Diff(want, section.Markdown()); diff != "" {
+		t.Errorf("section (-want +got):\n%s", diff)
 	}
 }
 
-func TestReplaceTable(t *testing.T) {
-	table := func(title, cell string) harness.Table {
-		return harness.Table{Title: title, Columns: []string{"result"}, Rows: [][]string{{cell}}}
+func TestWithout(t *testing.T) {
+	table := harness.Table{
+		Columns: []string{"proxy", "samples", "CPU"},
+		Rows:    [][]string{{"ours", "6", "1"}, {"control", "6", "2"}, {"theirs", "7", "3"}},
 	}
-	page := harness.Page{Tables: []harness.Table{table("A", "1"), table("B", "2"), table("C", "3")}}
-	before := string(page.Markdown())
+	want := harness.Table{Columns: []string{"proxy", "CPU"}, Rows: [][]string{{"ours", "1"}, {"theirs", "3"}}}
+	if diff := cmp.Diff(want, table.Without("samples", "control")); diff != "" {
+		t.Errorf("table (-want +got):\n%s", diff)
+	}
+}
 
-	page.Tables[1] = table("B", "4")
-	got, err := page.Tables[1].ReplaceIn(before)
-	if err != nil {
-		t.Fatal(err)
+func TestSectionLeavesTheRestOfThePage(t *testing.T) {
+	const (
+		top    = "# Page\n\n## Proxy\n\n### B\n\nanother benchmark's table\n\n"
+		old    = "## Servers\n\nold run\n\n### A\n\nold A\n\n"
+		bottom = "\n## Method\n\nWritten by hand.\n"
+		page   = top + old + "### B\n\nold B\n" + bottom
+		newB   = "### B\n\nThis table was measured separately, on 2030-01-31: v9; 2 CPUs.\n\n| result |\n|---|\n| 4 |\n"
+	)
+	section := harness.Section{
+		Title: "Servers", Intro: "New.", Date: "2030-01-31", Facts: []string{"v9", "2 CPUs"},
+		Tables: []harness.Table{{Title: "A"}, {Title: "B", Columns: []string{"result"}, Rows: [][]string{{"4"}}}},
 	}
-	if diff := cmp.Diff(string(page.Markdown()), got); diff != "" {
-		t.Errorf("page (-want +got):\n%s", diff)
+	update := func(page string) string { return check.Must(section.UpdateIn(page)) }
+
+	for name, test := range map[string]struct{ got, want string }{
+		"replace":         {section.ReplaceIn(page), top + section.Markdown() + bottom},
+		"append":          {section.ReplaceIn(top), top + section.Markdown()},
+		"create":          {section.ReplaceIn(""), section.Markdown()},
+		"replace a table": {update(page), top + old + newB + bottom},
+		"add a table":     {update(top + old + bottom), top + old + newB + bottom},
+	} {
+		if diff := cmp.Diff(test.want, test.got); diff != "" {
+			t.Errorf("%s (-want +got):\n%s", name, diff)
+		}
 	}
 
-	if _, err := table("D", "5").ReplaceIn(before); err == nil {
-		t.Error("replaced a section that doesn't exist")
+	if _, err := section.UpdateIn(top); err == nil {
+		t.Error("updated a section that doesn't exist")
 	}
 }

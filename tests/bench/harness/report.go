@@ -9,6 +9,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"text/tabwriter"
 )
@@ -20,32 +21,25 @@ type Table struct {
 	Rows         [][]string
 }
 
-// markdown returns the table as a section of a page.
-func (t Table) markdown() string {
-	var out strings.Builder
-	fmt.Fprintf(&out, "\n## %s\n\n", t.Title)
-	if t.Intro != "" {
-		fmt.Fprintf(&out, "%s\n\n", t.Intro)
+// Without returns the table without the columns that have one of these names, and the rows that have one in a cell.
+func (t Table) Without(names ...string) Table {
+	named := func(text string) bool { return slices.Contains(names, text) }
+	keep := func(row []string) (cells []string) {
+		for i, column := range t.Columns {
+			if !named(column) {
+				cells = append(cells, row[i])
+			}
+		}
+		return cells
 	}
-	fmt.Fprintf(&out, "| %s |\n|%s\n", strings.Join(t.Columns, " | "), strings.Repeat("---|", len(t.Columns)))
+
+	out := Table{Title: t.Title, Intro: t.Intro, Columns: keep(t.Columns)}
 	for _, row := range t.Rows {
-		fmt.Fprintf(&out, "| %s |\n", strings.Join(row, " | "))
+		if cells := keep(row); !slices.ContainsFunc(cells, named) {
+			out.Rows = append(out.Rows, cells)
+		}
 	}
-	return out.String()
-}
-
-// ReplaceIn returns a Markdown page in which the table replaces the section with the same title.
-func (t Table) ReplaceIn(page string) (string, error) {
-	before, section, ok := strings.Cut(page, "\n## "+t.Title+"\n")
-	if !ok {
-		return "", fmt.Errorf("the page has no section %q", t.Title)
-	}
-
-	end := strings.Index(section, "\n## ")
-	if end < 0 {
-		end = len(section)
-	}
-	return before + t.markdown() + section[end:], nil
+	return out
 }
 
 // WriteText writes lines and then tables for a terminal.
@@ -74,58 +68,18 @@ func WriteText(w io.Writer, lines []string, tables []Table) error {
 	return aligned.Flush()
 }
 
-// Page is a report as a page of the documentation.
-type Page struct {
-	Title, Intro string
-	Date         string
-	// Facts are about the machine, the programs and the run.
-	Facts  []string
-	Tables []Table
-	Method []string
-	// Usage says how to run the benchmark.
-	Usage string
-	// Images are written next to the page, by file name.
-	Images map[string][]byte
-}
-
-// Markdown returns the text of the page.
-func (p Page) Markdown() []byte {
-	var out bytes.Buffer
-	fmt.Fprintf(&out, "# %s\n\n%s\n\nMeasured on %s:\n\n", p.Title, p.Intro, p.Date)
-	for _, fact := range p.Facts {
-		fmt.Fprintf(&out, "- %s\n", fact)
-	}
-	for _, t := range p.Tables {
-		if len(t.Rows) == 0 {
-			continue
-		}
-		out.WriteString(t.markdown())
-	}
-	out.WriteString("\n## Method\n\n")
-	for _, note := range p.Method {
-		fmt.Fprintf(&out, "- %s\n", note)
-	}
-	fmt.Fprintf(&out, "\n## Run the benchmarks\n\n%s", p.Usage)
-	return out.Bytes()
-}
-
 // Files are the files that a benchmark writes. An empty path writes none.
 type Files struct {
 	json, page string
 }
 
-// AddFlags adds -json with its default, and -write, whose usage names the page.
-func (f *Files) AddFlags(fs *flag.FlagSet, json, page string) {
+// AddFlags adds -json with its default, and -write, which names the page.
+func (f *Files) AddFlags(fs *flag.FlagSet, json string) {
 	fs.StringVar(&f.json, "json", json, "`file` for every single measurement; empty writes none")
-	fs.StringVar(&f.page, "write", "", "`file` to write the report to as well: "+page)
+	fs.StringVar(&f.page, "write", "", "Markdown `file` in which to replace this benchmark's section, such as docs/benchmarks.md")
 }
 
-// Write writes the measurements as JSON, and the page.
-func (f Files) Write(measurements any, page Page) error {
-	return errors.Join(f.WriteJSON(measurements), f.WritePage(page))
-}
-
-// WriteJSON writes only the measurements.
+// WriteJSON writes the measurements.
 func (f Files) WriteJSON(measurements any) error {
 	if f.json == "" {
 		return nil
@@ -138,14 +92,19 @@ func (f Files) WriteJSON(measurements any) error {
 	return errors.Join(os.MkdirAll(filepath.Dir(f.json), 0o755), os.WriteFile(f.json, append(data, '\n'), 0o644))
 }
 
-// WritePage writes only the page and its images.
-func (f Files) WritePage(page Page) error {
+// WriteSection replaces or appends a section of the page, and writes its images.
+func (f Files) WriteSection(section Section) error {
 	if f.page == "" {
 		return nil
 	}
 
-	err := os.WriteFile(f.page, page.Markdown(), 0o644)
-	for name, data := range page.Images {
+	page, err := os.ReadFile(f.page)
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return err
+	}
+
+	err = os.WriteFile(f.page, []byte(section.ReplaceIn(string(page))), 0o644)
+	for name, data := range section.Images {
 		err = errors.Join(err, os.WriteFile(filepath.Join(filepath.Dir(f.page), name), data, 0o644))
 	}
 	return err

@@ -39,7 +39,7 @@ func (p *page) againstBest(label, table, workload string) plot.Line {
 	for _, column := range r.columns {
 		peer, isRatio := strings.CutPrefix(column, ratioPrefix)
 		cell := r.get(column)
-		if !isRatio || !isPeer(peer) || cell == figure.Missing {
+		if !isRatio || cell == figure.Missing {
 			continue
 		}
 		if cell == figure.Inconclusive {

@@ -1,10 +1,6 @@
 package headline
 
-import (
-	"math"
-
-	"github.com/meshd/meshd/tests/bench/figure"
-)
+import "github.com/meshd/meshd/tests/bench/figure"
 
 // verdict is the result of comparing meshd with a peer.
 type verdict string
@@ -33,14 +29,6 @@ func (p *page) compareRatio(cell string, d direction) verdict {
 	const parity = "1 (1 to 1)"
 
 	return p.compareIntervals(cell, parity, d)
-}
-
-// beatsBoth reports whether a peer's cost is lower than mesh-proxy's and the control's, by more than
-// those two differ from each other. It is the rule for results that have no interval.
-func beatsBoth(peer, ours, control float64) bool {
-	const floatError = 1e-9
-
-	return min(ours, control)-peer > math.Abs(ours-control)+floatError
 }
 
 // compareIntervals judges two results with intervals. An overlap is a tie.

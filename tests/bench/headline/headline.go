@@ -1,12 +1,12 @@
 // Package headline generates the README's Performance section and its chart from the tables of the
-// benchmark pages. The section names every kind of workload that another proxy wins, and quotes no
-// difference that the control, a second copy of mesh-proxy, contradicts.
+// benchmark page. The section names every kind of workload that another proxy wins.
 package headline
 
 import (
 	"errors"
 	"fmt"
 	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/meshd/meshd/tests/bench/figure"
@@ -16,7 +16,7 @@ import (
 // ChartPath is where the section expects its chart, relative to the README.
 const ChartPath = "docs/performance.svg"
 
-// The names of tables, rows and columns on the pages.
+// The names of tables, rows and columns on the page.
 const (
 	httpTable    = "HTTP and gRPC"
 	tcpTable     = "TCP"
@@ -31,16 +31,26 @@ const (
 	bulkTCP   = "bulk transfer"
 
 	mesh        = "mesh-proxy"
-	control     = "control"
 	ratioPrefix = "÷ "
 )
 
-// measuredBuild finds the version of mesh-proxy in the header of the proxy page.
-var measuredBuild = regexp.MustCompile(`(?m)^- mesh-proxy (\S+),`)
+// measuredBuild finds the build that a section, or a table that was measured separately, names.
+var measuredBuild = regexp.MustCompile(`(?:mesh-proxy|meshd version) (\S+), go1`)
 
-// Pages holds the Markdown of the benchmark pages.
-type Pages struct {
+// Sections holds the Markdown of the benchmark page's generated sections.
+type Sections struct {
 	Proxy, Load, Server string
+}
+
+// Split finds the generated sections of the benchmark page.
+func Split(markdown string) Sections {
+	section := func(title string) string {
+		_, rest, _ := strings.Cut(markdown, "\n## "+title+"\n")
+		text, _, _ := strings.Cut(rest, "\n## ")
+		return text
+	}
+
+	return Sections{Proxy: section("Proxy"), Load: section("Under load"), Server: section("Servers")}
 }
 
 // Summary is the body of the section, and the SVG image for [ChartPath].
@@ -48,9 +58,9 @@ type Summary struct {
 	Section, Chart string
 }
 
-// Summarize fails if a page lacks a result that the summary quotes, or if the proxy or load page has an unknown table.
-func Summarize(pages Pages) (Summary, error) {
-	proxy, load, server := parsePage(pages.Proxy), parsePage(pages.Load), parsePage(pages.Server)
+// Summarize fails if a section lacks a result that the summary quotes, or if the proxy or load section has an unknown table.
+func Summarize(sections Sections) (Summary, error) {
+	proxy, load, server := parsePage(sections.Proxy), parsePage(sections.Load), parsePage(sections.Server)
 	overview := chart(proxy, load)
 
 	var out strings.Builder
@@ -61,15 +71,35 @@ func Summarize(pages Pages) (Summary, error) {
 	writeCapture(&out, load)
 	writeServers(&out, server)
 	writeLosses(&out, append(proxy.losses(), load.losses()...))
-
-	if build := measuredBuild.FindStringSubmatch(pages.Proxy); build != nil {
-		fmt.Fprintf(&out, "mesh-proxy `%s` was measured on two cores. ", build[1])
-	}
-	out.WriteString("See the [proxy](docs/benchmarks.md), [load](docs/benchmarks-load.md) " +
-		"and [server](docs/benchmarks-server.md) benchmarks.\n")
+	writeBuilds(&out, proxy, load, server)
 
 	summary := Summary{Section: out.String(), Chart: string(overview.SVG())}
 	return summary, errors.Join(proxy.err, load.err, server.err)
+}
+
+// writeBuilds names the build that was measured, or says that there were several.
+func writeBuilds(out *strings.Builder, sections ...*page) {
+	var builds []string
+	for _, section := range sections {
+		matches := measuredBuild.FindAllStringSubmatch(section.text, -1)
+		if len(matches) == 0 {
+			section.errorf("a section doesn't name the build that it measured")
+		}
+		for _, match := range matches {
+			if !slices.Contains(builds, match[1]) {
+				builds = append(builds, match[1])
+			}
+		}
+	}
+
+	measured := fmt.Sprintf("%d different builds", len(builds))
+	if len(builds) == 1 {
+		measured = "`" + builds[0] + "`"
+	}
+	if slices.ContainsFunc(builds, func(build string) bool { return strings.HasSuffix(build, "-dirty") }) {
+		measured += ", including uncommitted changes,"
+	}
+	fmt.Fprintf(out, "The [benchmarks](docs/benchmarks.md) measured %s on two cores.\n", measured)
 }
 
 func writeCPU(out *strings.Builder, proxy *page) {
@@ -94,15 +124,14 @@ func describeCPU(line plot.Line) string {
 	}
 }
 
-// writeLatency writes the added median of the slower copy of mesh-proxy.
+// writeLatency writes the median latency that two hops add.
 func writeLatency(out *strings.Builder, proxy *page) {
 	added := proxy.row(latencyTable, steady, "added median")
 	if added.get(mesh) == figure.Missing {
 		return
 	}
 
-	slower := max(proxy.number(added.get(mesh)), proxy.number(added.get(control)))
-	fmt.Fprintf(out, "At 1,000 requests per second, two hops add %.2f ms to the median latency.\n", slower)
+	fmt.Fprintf(out, "At 1,000 requests per second, two hops add %.2f ms to the median latency.\n", proxy.number(added.get(mesh)))
 }
 
 // writeCapture writes what an adopted address costs, including the kernel's firewall rules.
@@ -124,10 +153,14 @@ func writeCapture(out *strings.Builder, load *page) {
 func writeServers(out *strings.Builder, server *page) {
 	const rate, cpu = "writes/s", "CPU µs per write"
 
-	ours, etcd := server.row("Writes", "16", "meshd"), server.row("Writes", "16", "etcd")
+	againstEtcd := func(clients string) verdict {
+		ours, etcd := server.row("Writes", clients, "meshd"), server.row("Writes", clients, "etcd")
+		return server.compareIntervals(ours.get(rate), etcd.get(rate), higherIsBetter)
+	}
 	verbs := map[verdict]string{won: "beat", lost: "lose to", tied: "tie with"}
-	result := server.compareIntervals(ours.get(rate), etcd.get(rate), higherIsBetter)
-	fmt.Fprintf(out, "The servers %s etcd on writes", verbs[result])
+
+	ours, etcd := server.row("Writes", "16", "meshd"), server.row("Writes", "16", "etcd")
+	fmt.Fprintf(out, "With 16 clients, the servers %s etcd on writes", verbs[againstEtcd("16")])
 
 	if server.compareIntervals(ours.get(cpu), etcd.get(cpu), lowerIsBetter) == lost {
 		ratio := server.number(ours.get(cpu)) / server.number(etcd.get(cpu))
@@ -136,5 +169,5 @@ func writeServers(out *strings.Builder, server *page) {
 
 	bare := server.row("Writes", "16", "bare hashicorp/raft")
 	share := server.number(ours.get(rate)) / server.number(bare.get(rate))
-	fmt.Fprintf(out, ", and reach %.0f%% of the bare Raft library's rate.\n\n", 100*share)
+	fmt.Fprintf(out, ", and reach %.0f%% of the bare Raft library's rate. With three, they %s etcd.\n\n", 100*share, verbs[againstEtcd("3")])
 }

@@ -46,9 +46,13 @@ func writeLosses(out *strings.Builder, losses []loss) {
 	var items, inconclusive []string
 	for _, group := range groupBy(losses, loss.kind) {
 		kind := group[0].kind()
-		certain := slices.DeleteFunc(group, func(l loss) bool { return l.inconclusive })
+		certain := slices.DeleteFunc(slices.Clone(group), func(l loss) bool { return l.inconclusive })
 		if len(certain) == 0 {
-			inconclusive = append(inconclusive, kind)
+			var metrics []string
+			for _, same := range groupBy(group, func(l loss) string { return l.metric }) {
+				metrics = append(metrics, same[0].metric)
+			}
+			inconclusive = append(inconclusive, strings.Join(metrics, " and ")+" of "+kind)
 			continue
 		}
 

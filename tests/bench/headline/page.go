@@ -3,19 +3,21 @@ package headline
 import (
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 
 	"github.com/meshd/meshd/tests/bench/figure"
 )
 
-// page holds the tables of a benchmark page, and collects the errors of all lookups.
+// page holds the tables of one section of the benchmark page, and collects the errors of all lookups.
 type page struct {
+	text string
 	rows []row
 	err  error
 }
 
-// row is a line of a table. A table is named after the heading of its section.
+// row is a line of a table. A table is named after its heading.
 type row struct {
 	table          string
 	columns, cells []string
@@ -23,14 +25,14 @@ type row struct {
 
 func parsePage(markdown string) *page {
 	var (
-		p       page
+		p       = page{text: markdown}
 		heading string
 		columns []string
 	)
 
 	for line := range strings.Lines(markdown) {
 		switch {
-		case strings.HasPrefix(line, "## "):
+		case strings.HasPrefix(line, "### "):
 			heading, columns = strings.Trim(line, "# \n"), nil
 		case strings.HasPrefix(line, "| "):
 			cells := strings.Split(strings.Trim(line, "| \n"), " | ")
@@ -59,25 +61,16 @@ func (p *page) errorf(format string, args ...any) {
 	p.err = errors.Join(p.err, fmt.Errorf(format, args...))
 }
 
-// lookup returns the row of a table that starts with the given cells.
-func (p *page) lookup(table string, key ...string) (row, bool) {
+// row returns the row of a table that starts with the given cells, and records an error if there is none.
+func (p *page) row(table string, key ...string) row {
 	for _, r := range p.rows {
 		if r.table == table && len(r.cells) >= len(key) && slices.Equal(r.cells[:len(key)], key) {
-			return r, true
+			return r
 		}
 	}
 
-	return row{table: table}, false
-}
-
-// row is like lookup, but records an error if the row doesn't exist.
-func (p *page) row(table string, key ...string) row {
-	r, ok := p.lookup(table, key...)
-	if !ok {
-		p.errorf("table %q has no row %q", table, key)
-	}
-
-	return r
+	p.errorf("table %q has no row %q", table, key)
+	return row{table: table}
 }
 
 // cell is like row.get, but records an error if the column doesn't exist.
@@ -99,6 +92,16 @@ func (p *page) number(cell string) (n float64) {
 	}
 
 	return n
+}
+
+// positive is like number, but reads a zero as the largest value that rounds to it, so that it can be a divisor.
+func (p *page) positive(cell string) float64 {
+	if n := p.number(cell); n != 0 {
+		return n
+	}
+
+	decimals := max(0, strings.Count(cell, "0")-1)
+	return 0.5 * math.Pow10(-decimals)
 }
 
 // interval returns the bounds in a cell such as "0.83 (0.67 to 1.10)".

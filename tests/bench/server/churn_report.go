@@ -24,7 +24,7 @@ func (r *report) changeCostTable() harness.Table {
 		Intro: fmt.Sprintf("The combined cost of one change to a host's agent and proxy. The host runs %d services, "+
 			"each of which calls %d services with %d instances. Each build has its own server and three real hosts, and *base* is the latest release by default. "+
 			"The unrelated write creates an intention between two other services.\n\n"+
-			"Each figure is the median of %d changes, with its [interval](#method). It covers the %s after the change, so it includes a heartbeat and idle usage, "+
+			"Each figure is the median of %d changes, with its interval. It covers the %s after the change, so it includes a heartbeat and idle usage, "+
 			"but not a save that is delayed for longer. Written bytes include files, sockets and logs (`wchar`).",
 			r.options.churn.callers, upstreamServices, upstreamInstances, r.options.churn.rounds, heartbeatWindow),
 		Columns: []string{"change", "measurement", currentBuild, baseBuild, "ratio"},
@@ -107,22 +107,9 @@ func (r *report) latencyTable() harness.Table {
 }
 
 func (r *report) latencyMethod() string {
-	flags := r.options.churn
-	workload := fmt.Sprintf("One of the host's %d services sends %d small HTTP/1.1 requests per second to an upstream service, through two proxies. "+
-		"The load is open loop, with Poisson arrivals, and latency counts from when a request was due. "+
-		"An API client makes %d changes per second. One of them drains or restores an instance of that upstream service, and the others are unrelated writes. "+
-		"Quiet and changing measurements alternate, and last %ds each, so the median doesn't reflect rarer work such as a delayed save. "+
-		"Each figure is the median of %d rounds, with its [interval](#method).",
-		flags.callers, requestsPerSecond, changesPerSecond, flags.seconds, flags.rounds)
-
-	placement := fmt.Sprintf("- **CPU %[1]d:** the measured host's proxy and its agent, both with normal priority, as on a host with one core.\n"+
-		"- **CPU %[2]d, real-time priority:** the load generator and the application, and below them the upstream hosts' proxies.\n"+
-		"- **CPU %[2]d, normal priority:** the server, the API client and the upstream hosts' agents. The real-time processes preempt them.",
-		hostCPU, otherCPU)
-
-	return workload + "\n\n" + placement + "\n\n" +
-		"The send delay is how late the load generator sent its requests. It rises if the generator is disturbed, or if a long stall occupies all of its connections. " +
-		"This benchmark needs root, two CPUs, `taskset` and `chrt`."
+	return fmt.Sprintf("A host with %d services and one core sends %d small HTTP/1.1 requests per second through two proxies. "+
+		"One of each second's %d changes drains or restores an instance that it calls.",
+		r.options.churn.callers, requestsPerSecond, changesPerSecond)
 }
 
 func (r *report) churnBars() []bar {

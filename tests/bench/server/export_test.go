@@ -22,4 +22,4 @@ func (b bar) Line() [4]string { return [4]string{b.what, b.figure(), b.bar(), st
 func Of(clients int) *Report { return &report{options: options{clients: clients, servers: 3}} }
 
 // Page is what the documentation gets.
-func (r *report) Page() string { return string(r.page().Markdown()) }
+func (r *report) Page() string { return r.page(r.tables()).Markdown() }

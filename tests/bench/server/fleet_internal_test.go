@@ -26,8 +26,9 @@ func TestBusyFleetReport(t *testing.T) {
 		costOf(currentBuild, 2500, 4*time.Second, agents.QueryCounts{Surveys: 2500, Rows: 1000, Late: 1}),
 	}}
 
-	requireText(t, r.Page(),
-		"CPU time is 0.33 × (1 of 1 scans",
+	requireText(t, r.Page(), "| CPU time per alert scan, ms | 1000 | 4000 | 5000 |")
+	requireText(t, printed(r),
+		"| 0.33 × (1 of 1 scans",
 		"| 2500 simulated hosts, this build | 5000 hosts, extrapolated in proportion from 1000 |",
 		"| CPU time per alert scan, ms | 3000 | 1000 | 4000 | 5000 |",
 		"| per host: server CPU time, µs/s | 400 | 200 | 200 | – |",

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/meshd/meshd/tests/bench/agents"
 	"github.com/meshd/meshd/tests/bench/figure"
 	"github.com/meshd/meshd/tests/bench/harness"
 )
@@ -102,6 +101,8 @@ type fleetRow struct {
 	value        func(fleetCost) float64
 	// scales is set if the figure can be extrapolated in proportion to the hosts.
 	scales bool
+	// detail is set if the figure is printed, but not published.
+	detail bool
 }
 
 func fleetRows() []fleetRow {
@@ -112,22 +113,24 @@ func fleetRows() []fleetRow {
 	redeploys := func(c fleetCost) float64 { return float64(c.Total.Redeploys) / c.Total.Length.Seconds() }
 
 	return []fleetRow{
-		{"server CPU, % of one core", "%.0f", fleetCost.cpuPercent, true},
-		{"server CPU between scans, % of one core", "%.0f", fleetCost.backgroundPercent, true},
-		{"CPU time per alert scan, ms", "%.0f", fleetCost.scanMillis, true},
-		{"peak resident memory of the leader, MiB", "%.0f", fleetCost.memoryMiB, true},
-		{"network, all agents, MB/s", "%.1f", network, true},
-		{"per host: server CPU time, µs/s", "%.0f", perHost(fleetCost.cpuPercent, 1e4), false},
-		{"per host: CPU time per alert scan, µs", "%.0f", perHost(fleetCost.scanMillis, 1e3), false},
-		{"per host: server memory, KiB", "%.0f", perHost(fleetCost.memoryMiB, 1024), false},
-		{"scans", "%.0f", func(c fleetCost) float64 { return float64(len(c.Scans)) }, false},
-		{"hosts per scan", "%.0f", fleetCost.scannedHosts, false},
-		{"rows per scan", "%.0f", fleetCost.scannedRows, false},
-		{"incomplete scans", "%.0f", fleetCost.incompleteScans, false},
-		{"instances replaced per second", "%.1f", redeploys, false},
-		{"agent reconnections", "%.0f", func(c fleetCost) float64 { return float64(c.Total.Reconnects) }, false},
+		{name: "server CPU, % of one core", format: "%.0f", value: fleetCost.cpuPercent, scales: true},
+		{name: "server CPU between scans, % of one core", format: "%.0f", value: fleetCost.backgroundPercent, scales: true, detail: true},
+		{name: "CPU time per alert scan, ms", format: "%.0f", value: fleetCost.scanMillis, scales: true},
+		{name: "peak resident memory of the leader, MiB", format: "%.0f", value: fleetCost.memoryMiB, scales: true},
+		{name: "network, all agents, MB/s", format: "%.1f", value: network, scales: true},
+		{name: "per host: server CPU time, µs/s", format: "%.0f", value: perHost(fleetCost.cpuPercent, 1e4), detail: true},
+		{name: "per host: CPU time per alert scan, µs", format: "%.0f", value: perHost(fleetCost.scanMillis, 1e3), detail: true},
+		{name: "per host: server memory, KiB", format: "%.0f", value: perHost(fleetCost.memoryMiB, 1024), detail: true},
+		{name: "scans", format: "%.0f", value: func(c fleetCost) float64 { return float64(len(c.Scans)) }, detail: true},
+		{name: "hosts per scan", format: "%.0f", value: fleetCost.scannedHosts, detail: true},
+		{name: "rows per scan", format: "%.0f", value: fleetCost.scannedRows, detail: true},
+		{name: "incomplete scans", format: "%.0f", value: fleetCost.incompleteScans},
+		{name: "instances replaced per second", format: "%.1f", value: redeploys, detail: true},
+		{name: "agent reconnections", format: "%.0f", value: func(c fleetCost) float64 { return float64(c.Total.Reconnects) }},
 	}
 }
+
+func (c fleetCost) title() string { return fmt.Sprintf("%d simulated hosts, %s", c.Hosts, c.Build) }
 
 func (r *report) fleetTable() harness.Table {
 	table := harness.Table{Title: "Sizing a busy fleet", Intro: r.fleetMethod(), Columns: []string{"measurement"}}
@@ -135,15 +138,12 @@ func (r *report) fleetTable() harness.Table {
 		return table
 	}
 
-	if comparison := r.scanBar(); comparison.known {
-		table.Intro += fmt.Sprintf("\n\nRelative to the base, a scan's CPU time is %s.", comparison.figure())
-	}
 	if r.FailedFleet > 0 {
 		table.Intro += fmt.Sprintf("\n\nThe run with %d hosts failed on this machine.", r.FailedFleet)
 	}
 
 	for _, cost := range r.Fleets {
-		table.Columns = append(table.Columns, fmt.Sprintf("%d simulated hosts, %s", cost.Hosts, cost.Build))
+		table.Columns = append(table.Columns, cost.title())
 	}
 	largest := r.largestCompleteFleet()
 	extrapolate := largest.Hosts < targetFleet && largest.Build == currentBuild
@@ -187,18 +187,9 @@ func (r *report) fleetMethod() string {
 	}
 
 	host := busyMesh(1)
-	return fmt.Sprintf("%s Each host adds %d instances, one service and %d intentions to the mesh, "+
-		"subscribes to %d topics, and replaces one instance every %.0f minutes.\n\n"+
-		"- **Hosts are simulated** on the same machine. Each has its own TLS connection and runs the agent's sync code, "+
-		"but has no proxy and requests no service certificates.\n"+
-		"- **Traffic is synthetic** and healthy. Each instance calls two services, "+
-		"on five endpoints and up to %d instances each.\n"+
-		"- **Alert scans** run as often as with an open web UI: every %s with 1000 hosts, and every %s with %d. "+
-		"A scan's CPU time is the mean usage during a scan, minus the usage between scans for the same duration.\n"+
-		"- **Hosts and rows** are counted by the hosts. A scan is incomplete if it missed a host, "+
-		"stopped waiting for a response or raised `traffic_unseen`, and its cost is then understated.",
-		servers, host.Instances, host.Intentions, host.Topics(), redeployInterval.Minutes(), agents.BalancedOver,
-		scanInterval(1000), scanInterval(targetFleet), targetFleet)
+	return fmt.Sprintf("%s Each host adds %d instances with synthetic traffic, replaces one every %.0f minutes, and requests no service certificates. "+
+		"[Alert scans](../server/alert/DESIGN.md#cost) run as often as with an open web UI: every %s with 1000 hosts, and every %s with %d.",
+		servers, host.Instances, redeployInterval.Minutes(), scanInterval(1000), scanInterval(targetFleet), targetFleet)
 }
 
 // fleetBars compare this build with the base, and its largest fleet with its smallest.

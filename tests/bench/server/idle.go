@@ -138,8 +138,9 @@ func (h *idleHost) watch(ctx context.Context, settle, window time.Duration, end 
 
 func (r *report) idleTable() harness.Table {
 	out := harness.Table{
-		Title:   "Idle host",
-		Intro:   "CPU usage (as a percentage of one core) and private memory of a host with no traffic.",
+		Title: "Idle host",
+		Intro: "CPU usage (as a percentage of one core) and private memory of a host with no traffic. " +
+			"The first startup waits for every certificate, and after a host's first 400, the server signs 20 per second.",
 		Columns: []string{"services", "agent CPU", "proxy CPU", "agent memory, MiB", "proxy memory, MiB", "first startup, s", "startup CPU time, s"},
 	}
 	for _, i := range r.Idle {
@@ -150,14 +151,6 @@ func (r *report) idleTable() harness.Table {
 		})
 	}
 	return out
-}
-
-func (r *report) idleNote() string {
-	return fmt.Sprintf("**Idle host:** Each service has its own file, one port and only the default listening check. "+
-		"Startup lasts until the host has joined, every instance is healthy and has a certificate, and the proxy is configured. "+
-		"After a host's first 400 certificates, the server signs 20 per second. "+
-		"The largest host is measured for %s, starting %s after startup, while its proxy is still releasing memory. The others settle for %s first. This benchmark needs root.",
-		r.options.idle.window, r.options.idle.settle, idleSettle)
 }
 
 // idleBars compare the largest host with the one before it: in the smallest, what every host needs would hide the growth.

@@ -1,6 +1,6 @@
 // Command bench-server measures the servers of meshd: writes beside etcd, what
 // becomes of them when a server dies beside bare Raft, and what a large mesh
-// costs. See docs/benchmarks-server.md.
+// costs. See docs/benchmarks.md.
 //
 // It prints figures and what they were to be, and never fails by them.
 package main

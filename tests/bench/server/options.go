@@ -96,7 +96,7 @@ func parse(args []string, out io.Writer) (options, error) {
 	o.sizing.addFlags(fs)
 	o.busyFleet.addFlags(fs)
 	fs.StringVar(&o.update, "update", "", "replace only the measured sections of this `file`, each with its own date and version")
-	o.files.AddFlags(fs, "bin/bench-server.json", "docs/benchmarks-server.md")
+	o.files.AddFlags(fs, "bin/bench-server.json")
 	fs.BoolVar(&o.keep, "keep", false, "keep what is made in -dir: the stores with their logs")
 	fs.BoolVar(&o.quick, "quick", false, "fewer and shorter rounds; other flags win")
 	err := harness.Parse(fs, args, &o.quick, map[string]string{

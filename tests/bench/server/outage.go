@@ -236,10 +236,8 @@ func (r *report) outageTable() harness.Table {
 		return table
 	}
 
-	table.Intro = fmt.Sprintf("%d real servers serve a busy fleet of %d simulated hosts, all on one machine. "+
-		"A pause freezes every member of the store (SIGSTOP), and an election follows the death of its leader (SIGKILL). "+
-		"With Raft, the members are the servers themselves. When the fault ends, a client denies one caller's access to "+
-		"all services. Times count from the end of the fault, and each row is a single trial.",
+	table.Intro = fmt.Sprintf("%d servers have a busy fleet of %d simulated hosts. The whole store is paused, or its leader is killed. "+
+		"As soon as that fault ends, a client denies one caller's access to all services. Each row is a single trial.",
 		outageServers, r.options.busyFleet.hosts[0])
 
 	for _, delay := range r.Outages {

@@ -83,7 +83,8 @@ func (r *report) fail(what string) {
 
 // write prints the report, and writes the files that were asked for.
 func (r *report) write(w io.Writer) error {
-	return errors.Join(harness.WriteText(w, r.head(), r.sections()), r.options.files.Write(r, r.page()), r.updatePage())
+	files := r.options.files
+	return errors.Join(harness.WriteText(w, r.head(), r.sections()), files.WriteJSON(r), files.WriteSection(r.page(r.tables())), r.updatePage())
 }
 
 // maxFailure bounds what is shown of a failure, in bytes.
@@ -101,8 +102,8 @@ func (r *report) head() []string {
 	return append(out, fmt.Sprintf("duration: %s", r.Took))
 }
 
-// sections are what a terminal shows: the bars, and the tables of the page without
-// their introductions.
+// sections are what a terminal shows: the bars, the tables of the page without their introductions,
+// and the comparisons with the base and a control.
 func (r *report) sections() []harness.Table {
 	bars := harness.Table{Title: "Bars", Columns: []string{"what", "measured", "bar", "verdict"}}
 	for _, b := range r.bars() {
@@ -112,7 +113,7 @@ func (r *report) sections() []harness.Table {
 	for i := range out {
 		out[i].Intro = ""
 	}
-	return out
+	return append(out, r.changeCostTable(), r.resumeTable())
 }
 
 // values are one figure of a store's writes, by round.
@@ -157,9 +158,9 @@ func (r *report) writesTable() harness.Table {
 	o := r.options
 	out := harness.Table{
 		Title: "Writes",
-		Intro: fmt.Sprintf("Each write is a %d B compare-and-set on one key. The table shows the median of %d rounds and its 95%% confidence interval. Overlapping intervals are a tie. "+
-			"A round lasts %s with %d clients, or %s with one client per server.",
-			o.bytes, o.rounds, o.window, o.clients, o.lightWindow),
+		Intro: fmt.Sprintf("Each write is a %d B compare-and-set on %d servers. meshd's includes authentication, authorization, validation and audit logging, "+
+			"and etcd's only TLS. Figures are the median of %d rounds with its interval, and overlapping intervals are a tie.",
+			o.bytes, o.servers, o.rounds),
 		Columns: []string{"clients", "store", "writes/s", "p50 ms", "p99 ms", "CPU µs per write", "failed writes"},
 	}
 	for _, clients := range []int{o.clients, o.servers} {
@@ -202,7 +203,11 @@ func took(all []recovery, name string) []float64 {
 }
 
 func (r *report) recoveryTable() harness.Table {
-	out := harness.Table{Title: "Leader failover", Columns: []string{"leader", "store", "runs", "min ms", "p50 ms", "p90 ms", "max ms"}}
+	out := harness.Table{
+		Title:   "Leader failover",
+		Intro:   fmt.Sprintf("The time until the next acknowledged write, with an election timeout of %s.", raftElection),
+		Columns: []string{"leader", "store", "runs", "min ms", "p50 ms", "p90 ms", "max ms"},
+	}
 	for _, failure := range []struct {
 		what string
 		all  []recovery
@@ -243,7 +248,7 @@ func (r *report) loadTable() harness.Table {
 	size := meshes[0].Config
 	out := harness.Table{
 		Title: "Large mesh",
-		Intro: fmt.Sprintf("The mesh has %d services, %d intentions, %d servers and one agent per node. Propagation times are based on %d changes, each of which affects every agent.",
+		Intro: fmt.Sprintf("The mesh has %d services, %d intentions, %d servers, and agents without proxies. Each of the %d changes affects every agent.",
 			size.Services, size.Intentions, r.options.servers, r.options.changes),
 		Columns: []string{"measurement"},
 	}

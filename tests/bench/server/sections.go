@@ -10,8 +10,6 @@ import (
 	"github.com/meshd/meshd/tests/bench/harness"
 )
 
-const methodHeading = "\n## Method\n"
-
 // pageSection is a table of the page, and the parts of a run that fill it.
 type pageSection struct {
 	table harness.Table
@@ -25,15 +23,14 @@ func (r *report) pageSections() []pageSection {
 		{r.busyTable(), []string{partBusy}},
 		{r.loadTable(), []string{partLoad, partCrowd}},
 		{r.idleTable(), []string{partIdle}},
-		{r.changeCostTable(), []string{partChangeCost}},
 		{r.latencyTable(), []string{partLatency}},
-		{r.resumeTable(), []string{partResume}},
 		{r.sizingTable(), []string{partSizing}},
 		{r.fleetTable(), []string{partFleet}},
 		{r.outageTable(), []string{partOutage}},
 	}
 }
 
+// tables returns the tables that the manual publishes.
 func (r *report) tables() []harness.Table {
 	var tables []harness.Table
 	for _, section := range r.pageSections() {
@@ -49,11 +46,11 @@ func (o options) validateUpdate() error {
 	}
 
 	page, err := os.ReadFile(o.update)
+	if err == nil {
+		_, err = new(report).page(nil).UpdateIn(string(page))
+	}
 	if err != nil {
 		return fmt.Errorf("-update: %w", err)
-	}
-	if !strings.Contains(string(page), methodHeading) {
-		return fmt.Errorf("-update: %s has no Method section; create the page with -write", o.update)
 	}
 	if o.has(partSizing) && !o.has(partLatency) {
 		return errors.New("-update: the sizing table gets its per-host rows from the latency benchmark; add latency to -only")
@@ -72,7 +69,7 @@ func (r *report) updatePage() error {
 		return err
 	}
 
-	page := string(data)
+	var complete []harness.Table
 	incomplete := func(part string) bool { return !slices.Contains(r.Completed, part) }
 	var skipped []error
 	for _, section := range r.pageSections() {
@@ -85,33 +82,12 @@ func (r *report) updatePage() error {
 			continue
 		}
 
-		page, err = r.replaceSection(page, section.table)
-		if err != nil {
-			return err
-		}
+		complete = append(complete, section.table)
 	}
 
+	page, err := r.page(complete).UpdateIn(string(data))
+	if err != nil {
+		return err
+	}
 	return errors.Join(errors.Join(skipped...), os.WriteFile(r.options.update, []byte(page), 0o644))
-}
-
-// replaceSection replaces or adds a table, and refreshes the method note that starts with the table's title.
-func (r *report) replaceSection(page string, table harness.Table) (string, error) {
-	heading := "\n## " + table.Title + "\n"
-	if !strings.Contains(page, heading) {
-		page = strings.Replace(page, methodHeading, heading+methodHeading, 1)
-	}
-
-	label := "**" + table.Title
-	for _, note := range r.notes() {
-		before, oldNote, found := strings.Cut(page, "\n- "+label)
-		if found && strings.HasPrefix(note, label) {
-			_, after, _ := strings.Cut(oldNote, "\n")
-			page = before + "\n- " + note + "\n" + after
-		}
-	}
-
-	// The top of the page describes another run.
-	facts := strings.Join(slices.Concat(r.Versions, r.Machine), "; ")
-	table.Intro = strings.TrimSpace(fmt.Sprintf("%s\n\nThis table was measured separately, on %s: %s.", table.Intro, r.Date, facts))
-	return table.ReplaceIn(page)
 }

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/bench/harness"
 	"github.com/meshd/meshd/tests/testutil/check"
 )
 
@@ -18,6 +19,9 @@ func requireText(t *testing.T, page string, texts ...string) {
 		}
 	}
 }
+
+// printed returns the tables that a terminal shows, as Markdown.
+func printed(r *report) string { return harness.Section{Tables: r.sections()}.Markdown() }
 
 func TestChangingMeshTables(t *testing.T) {
 	r := &report{
@@ -37,9 +41,14 @@ func TestChangingMeshTables(t *testing.T) {
 		},
 	}
 
-	requireText(t, r.Page(),
+	requireText(t, printed(r),
 		"| unrelated write | CPU, ms | 2.0 (2.0 to 2.0) | 200.0 (200.0 to 200.0) | 0.010 ",
 		"| unrelated write | written, KB | 1.0 (1.0 to 1.0) | 500.0 (500.0 to 500.0) | 0.002 ",
+	)
+	if strings.Contains(r.Page(), "| "+baseBuild) {
+		t.Errorf("the page has the base:\n%s", r.Page())
+	}
+	requireText(t, r.Page(),
 		"| 3.00 (3.00 to 3.00) | 1.50 (1.50 to 1.50) |",
 		"of a server, MiB | 60 (measured) | 150 (interpolated) | 1050 (extrapolated) |",
 		"B/s | 100 (measured) | 100 (interpolated) | 100 (extrapolated) |",
@@ -50,11 +59,11 @@ func TestChangingMeshTables(t *testing.T) {
 
 func TestUpdateRewritesOnlyCompleteSections(t *testing.T) {
 	const (
-		top    = "# Page\n\nMeasured long ago.\n\n## Writes\n\nold writes\n\n## Leader failover\n\n"
-		bottom = "\n- **Idle host:** old idle note\n"
+		top    = "## Servers\n\nMeasured long ago.\n\n### Writes\n\nold writes\n\n### Leader failover\n\n"
+		bottom = "\n## Method\n"
 	)
 	path := filepath.Join(t.TempDir(), "page.md")
-	original := top + "stale table\n" + methodHeading + "\n- **Leader failover** stale note" + bottom
+	original := top + "stale table\n" + bottom
 	check.NoError(t, os.WriteFile(path, []byte(original), 0o600))
 
 	r := &report{
@@ -69,13 +78,13 @@ func TestUpdateRewritesOnlyCompleteSections(t *testing.T) {
 		t.Error("an incomplete section wasn't reported")
 	}
 	page := string(check.Must(os.ReadFile(path)))
-	requireText(t, page, top+"stale table\n\n## Latency during changes\n", "stale note")
+	requireText(t, page, top+"stale table\n\n### Latency during changes\n")
 
 	r.Completed = append(r.Completed, partStop)
 	check.NoError(t, r.updatePage())
 	page = string(check.Must(os.ReadFile(path)))
-	requireText(t, page, top, bottom, "| killed (SIGKILL) | meshd | 1 | 1000 |", "- **Leader failover** is the time")
-	if strings.Contains(page, "stale") || strings.Count(page, "on 2030-01-02: meshd version v9.") != 2 {
+	requireText(t, page, top, bottom, "| killed (SIGKILL) | meshd | 1 | 1000 |")
+	if strings.Contains(page, "stale") || strings.Count(page, "on 2030-01-02: meshd version v9;") != 2 {
 		t.Errorf("want two dated sections and no stale text:\n%s", page)
 	}
 }

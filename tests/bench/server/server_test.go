@@ -83,7 +83,7 @@ func TestPage(t *testing.T) {
 		"| propagation to the last agent (p50, p99, max) | 1, 1, 1 ms | 3, 9, 9 ms |",
 		"| peak resident memory of any server | – | 3 MiB |",
 		"| simultaneous restart of all servers | 1.0 s | – |",
-		"make bench-server",
+		"`make bench-server`",
 	} {
 		if !strings.Contains(page, want) {
 			t.Errorf("the page lacks %q:\n%s", want, page)

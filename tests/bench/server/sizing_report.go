@@ -104,15 +104,10 @@ func (r *report) sizingMethod() string {
 	}
 
 	host := sizingMesh(1)
-	return fmt.Sprintf("Each host adds %d instances, %d services and %d intentions to the mesh, and subscribes to %d topics. "+
-		"A changing mesh has %d changes per second, one of which reaches every host.\n\n"+
-		"- **Measured** figures come from %d real servers with simulated agents, in one %ds sample per figure. The measured sizes are %s hosts.\n"+
-		"- **Extrapolated** server and network figures follow the straight line through the smallest and largest measured sizes. "+
-		"To measure every column, pass `-sizing-hosts 20,200,2000`.\n"+
-		"- **Agent and proxy** figures come from the real host in the latency benchmark, whose mesh has three hosts. "+
-		"They assume that a host's cost depends on what it runs and calls, not on the size of the mesh.\n"+
-		"- **Network** is the TCP payload between agents and servers, in both directions. It excludes Raft replication and application traffic.\n\n"+
-		"Leave headroom for certificate renewals, [alert scans](../server/alert/DESIGN.md#cost), API clients and reconnections, which these figures don't include.",
-		host.Instances, host.Services, host.Intentions, host.Topics(), changesPerSecond,
-		r.options.servers, sizingSeconds, strings.Join(sizes, ", "))
+	return fmt.Sprintf("Each host adds %d instances, %d services and %d intentions to a mesh with %d servers. "+
+		"A changing mesh has %d changes per second, one of which reaches every host. "+
+		"Server figures were measured with %s simulated hosts, and agent and proxy figures in a mesh of three real hosts. "+
+		"The network figures exclude Raft replication, and none includes certificate renewals or alert scans. "+
+		"For recommendations, see the [production checklist](operations/production.md#sizing).",
+		host.Instances, host.Services, host.Intentions, r.options.servers, changesPerSecond, strings.Join(sizes, ", "))
 }
