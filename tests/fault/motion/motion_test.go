@@ -239,7 +239,7 @@ func (s *scenario) changeProtocol(svc *service) {
 	})
 }
 
-// rename follows docs/guide/services.md.
+// rename follows docs/guide/rename.md.
 func (s *scenario) rename(svc *service) {
 	old, name := svc.name, fmt.Sprintf("%s-%d", svc.base, s.changes)
 	s.change("rename "+old+" to "+name, func() {
