@@ -88,6 +88,11 @@ func (w certRequest) due(now time.Time) bool {
 	return !w.fulfilled() || !w.have.Requested.IsZero() || now.After(w.have.Issued.RenewAt)
 }
 
+// justRequested reports whether this is the first order since an operator asked for one. Renew clears the last error.
+func (w certRequest) justRequested() bool {
+	return !w.have.Requested.IsZero() && w.have.Failed.Error == ""
+}
+
 // failed returns the failures that occurred with the current settings.
 func (w certRequest) failed() state.FailedOrders {
 	if w.have.Failed.With != w.settings() {

@@ -102,8 +102,23 @@ func (m *Manager) obtain(ctx context.Context, s *session, w certRequest) (none s
 	}
 	orders := acmez.Client{Client: s.client, ChallengeSolvers: map[string]acmez.Solver{string(w.spec.Challenge): solver}}
 	offered, err := orders.ObtainCertificate(ctx, order)
+	if s.isDeactivated(ctx, account, err) {
+		// The deactivation was a decision, so only an operator undoes it.
+		if !w.justRequested() {
+			return none, ownError{fmt.Errorf("issuer %s rejected the ACME account as unauthorized, so it was probably deactivated: "+
+				"a manual renewal registers a new one", w.issuer.Name)}
+		}
+		if err := m.replaceAccount(ctx, s, w.id.Gateway, meta, account.Location); err != nil {
+			return none, err
+		}
+		if order.Account, err = m.login(ctx, s, w.id.Gateway, meta, false); err != nil {
+			return none, err
+		}
+		order.Replaces = nil // only the account that ordered a certificate can name it
+		offered, err = orders.ObtainCertificate(ctx, order)
+	}
 	if err != nil {
-		return none, s.explainOrder(err)
+		return none, err
 	}
 	now := time.Now().UTC()
 	chain, err := checkIssued(offered, key, w.spec.Hosts, now)

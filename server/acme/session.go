@@ -36,8 +36,6 @@ type session struct {
 	transport http.RoundTripper
 	// retryAfter is the delay that the issuer requested.
 	retryAfter time.Duration
-	// lookupDenied is set if the issuer refused to look up the account.
-	lookupDenied bool
 }
 
 func newSession(issuer Issuer) (*session, error) {
@@ -98,17 +96,14 @@ func (m *Manager) login(ctx context.Context, s *session, gateway catalog.Name, m
 	if err != nil {
 		return rfc8555.Account{}, err
 	}
-	account := rfc8555.Account{PrivateKey: key}
+	account := s.newAccount(key)
 	if stored.URL == "" || doubt {
-		found, err := s.client.GetAccount(ctx, account)
-		s.lookupDenied = isUnauthorized(err)
+		found, err := s.client.GetAccount(ctx, rfc8555.Account{PrivateKey: key})
 		if problem, _ := errors.AsType[rfc8555.Problem](err); err == nil || problem.Type == rfc8555.ProblemTypeAccountDoesNotExist {
 			stored.URL = found.Location
 		}
 	}
-	if account.Location = stored.URL; s.issuer.Email != "" {
-		account.Contact = []string{"mailto:" + s.issuer.Email}
-	}
+	account.Location = stored.URL
 	if stored.URL == "" {
 		if account, err = s.register(ctx, account, meta); err != nil {
 			return account, err
@@ -136,6 +131,14 @@ func (m *Manager) accountOf(i Issuer, gateway catalog.Name) (name string, owner 
 		return i.account() + ".shared", catalog.Name{}
 	}
 	return i.account() + "." + tlscert.Hash(gateway), gateway
+}
+
+func (s *session) newAccount(key crypto.Signer) rfc8555.Account {
+	account := rfc8555.Account{PrivateKey: key}
+	if s.issuer.Email != "" {
+		account.Contact = []string{"mailto:" + s.issuer.Email}
+	}
+	return account
 }
 
 func (s *session) register(ctx context.Context, account rfc8555.Account, meta rfc8555.DirectoryMeta) (rfc8555.Account, error) {
@@ -170,15 +173,50 @@ func isUnauthorized(err error) bool {
 	return problem.Type == rfc8555.ProblemTypeUnauthorized && problem.Resource == nil
 }
 
-// explainOrder identifies an order that failed because the account was deactivated (RFC 8555, section 7.3.6). A new
-// account would undo that decision, so it is left to the operator.
-func (s *session) explainOrder(err error) error {
-	if !s.lookupDenied || !isUnauthorized(err) {
+// isDeactivated reports whether an order failed because its account was deactivated, in which case the issuer also refuses
+// to look it up (RFC 8555, section 7.3.6).
+func (s *session) isDeactivated(ctx context.Context, account rfc8555.Account, orderErr error) bool {
+	if !isUnauthorized(orderErr) {
+		return false
+	}
+
+	_, err := s.client.GetAccount(ctx, rfc8555.Account{PrivateKey: account.PrivateKey})
+
+	return isUnauthorized(err)
+}
+
+// replaceAccount registers a new account instead of a deactivated one, unless another order has already done so. The old key
+// stays until the new one is registered, because an issuer that refuses every lookup can make a valid account look deactivated.
+func (m *Manager) replaceAccount(ctx context.Context, s *session, gateway catalog.Name, meta rfc8555.DirectoryMeta, oldURL string) error {
+	turn := m.logins[s.issuer.Name]
+	turn.Lock()
+	defer turn.Unlock()
+
+	name, owner := m.accountOf(s.issuer, gateway)
+
+	stored, _, err := m.loadAccount(ctx, name, owner)
+	if err != nil || stored.URL != oldURL {
 		return err
 	}
 
-	return ownError{fmt.Errorf("issuer %s rejected the ACME account as unauthorized: "+
-		"to register a new one, rename the issuer in server.hcl and in your gateways", s.issuer.Name)}
+	key, wrapped, err := newKey(tlscert.P256, m.cfg.Key, state.ACMEAccounts.Path(name))
+	if err != nil {
+		return err
+	}
+
+	account, err := s.register(ctx, s.newAccount(key), meta)
+	if err != nil {
+		return err
+	}
+
+	stored.Wrapped, stored.URL, stored.Email = wrapped, account.Location, s.issuer.Email
+	if !m.write(ctx, func(tx *state.Tx) error { return state.ACMEAccounts.Put(tx, name, stored) }) {
+		return ctx.Err()
+	}
+
+	m.cfg.Log.InfoContext(ctx, "replaced a deactivated ACME account", slog.String("issuer", s.issuer.Name), slog.String("gateway", gateway.String()))
+
+	return nil
 }
 
 // loadAccount stores a new key before the issuer sees it, so that a crash can't lose an account.

@@ -57,7 +57,8 @@ func renewCommand(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "renew GATEWAY CERTIFICATE", Short: "Renew an ACME certificate now, with a new key",
 		Long: `Order a new certificate immediately, without waiting for the scheduled renewal or
-for the backoff after a failure. Each order counts against the issuer's rate limits.`,
+for the backoff after a failure. Each order counts against the issuer's rate limits.
+If the ACME account was deactivated, this also registers a new one.`,
 		Example: `  meshctl ingress renew edge shop --wait 2m`,
 		Args:    cli.Exactly(2, "GATEWAY CERTIFICATE"), ValidArgsFunction: cli.Complete(1, a.NamesOf(client.KindGateway)),
 		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
