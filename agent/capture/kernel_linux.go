@@ -59,9 +59,7 @@ func generation() (uint32, error) {
 	const at = nl.SizeofNfgenmsg + unix.SizeofNlAttr // NFTA_GEN_ID is the first attribute
 	switch {
 	case errors.Is(err, unix.EPERM):
-		return 0, fmt.Errorf("%w: capture requires CAP_NET_ADMIN; to grant it, run: "+
-			"install -D -m 644 -t /etc/systemd/system/meshd-agent.service.d /etc/meshd/examples/capture.conf && "+
-			"systemctl daemon-reload && systemctl restart meshd-agent", err)
+		return 0, fmt.Errorf("%w: capture requires CAP_NET_ADMIN; if systemd runs the agent, grant it with: meshctl capture on", err)
 	case IsTransient(err):
 		return 0, fmt.Errorf("query nftables: %w", err)
 	case err != nil:

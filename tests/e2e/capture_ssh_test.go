@@ -182,8 +182,6 @@ func TestCaptureKeepsSSH(t *testing.T) {
 	vm.Write(c.token("vm", "web,api,door"), 0o600, "share", "join.token")
 	vm.Must("mv /mnt/join.token /etc/meshd/ && nft -f /etc/nftables.conf && systemctl start meshd-agent mesh-proxy")
 	before := vm.Must(captureState)
-	vm.says("meshctl capture on", "capture requires CAP_NET_ADMIN")
-	vm.Must(captureGrant + " && systemctl restart meshd-agent")
 
 	vm.says("meshctl capture on --confirm 15s && systemctl kill --signal STOP meshd-agent", "port 2222 of door is not protected: it is excluded (sshd)")
 	captureHas(t, vm.fromAfar(), "refused")

@@ -15,10 +15,11 @@ func TestCommandsBoundTheirInput(t *testing.T) {
 
 	unbounded := regexp.MustCompile(`^((os|fs)\.ReadFile\(|(io\.ReadAll|bufio\.NewReader)\([\w.]+\.(In|Stdin))`)
 	exempt := map[string]string{
-		"cmd/meshctl/doctor/system.go":     "a fixed list of the system's files",
-		"cmd/meshd/setup/accept_verify.go": "files in /proc",
-		"cmd/meshd/setup/install.go":       "meshd's own programs",
-		"cmd/meshd/setup/journal.go":       "meshd's own journal",
+		"cmd/meshctl/doctor/system.go":                    "a fixed list of the system's files",
+		"cmd/meshctl/internal/host/capture_privileges.go": "a file in /proc",
+		"cmd/meshd/setup/accept_verify.go":                "files in /proc",
+		"cmd/meshd/setup/install.go":                      "meshd's own programs",
+		"cmd/meshd/setup/journal.go":                      "meshd's own journal",
 	}
 
 	eachDeclaration(t, func(file string, decl ast.Decl, _ *token.FileSet) {

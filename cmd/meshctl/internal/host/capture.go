@@ -65,7 +65,10 @@ func CaptureCommand(a *cli.App) *cobra.Command {
 	on := a.Writes(command(c.on, &cobra.Command{
 		Use: "on", Aliases: []string{"enable"}, Short: "Turn on capture, with automatic rollback unless confirmed",
 		Long: `Turn on traffic capture. To protect you from being locked out, capture rolls back
-automatically unless you run "meshctl capture confirm" in time.`,
+automatically unless you run "meshctl capture confirm" in time.
+
+If the agent's systemd unit can't manage network rules yet, this command first installs
+a drop-in that lets it, and restarts the agent. Open connections are not interrupted.`,
 		Example: "  sudo meshctl capture on\n  sudo meshctl capture on --confirm 5m",
 	}))
 	confirm := a.Writes(command(c.confirm, &cobra.Command{
@@ -128,6 +131,14 @@ func (c *capturer) on(cmd *cobra.Command) error {
 	body, err := json.Marshal(c.request)
 	if err = errors.Join(err, c.request.Validate()); err != nil {
 		return cli.Usage("--%v", err)
+	}
+	if c.needsDropIn(cmd.Context()) {
+		if c.app.DryRun {
+			return c.app.ShowDryRun(append(dropInChanges(), enableChange())...)
+		}
+		if err := c.installDropIn(cmd.Context()); err != nil {
+			return err
+		}
 	}
 	c.warnOfCuts(cmd.Context())
 	return c.change(cmd, "/on", body)
@@ -324,13 +335,17 @@ func (c *capturer) plan(cmd *cobra.Command) error {
 	return c.app.ShowText(text.String(), t, plan)
 }
 
+func enableChange() cli.Change {
+	return cli.Change{Kind: "capture", Change: "enabled", Detail: "run meshctl capture plan to see the rules and the affected connections"}
+}
+
 // dryRun describes the change that a POST to path would make to capture.
 func (c *capturer) dryRun(ctx context.Context, path string) error {
 	var s capture.Status
 	if err := c.host.Call(ctx, http.MethodGet, capturePath, &s); err != nil {
 		return err
 	}
-	change := cli.Change{Kind: "capture", Change: "enabled", Detail: "run meshctl capture plan to see the rules and the affected connections"}
+	change := enableChange()
 	switch {
 	case path == "/off" && s.Mode == capture.Off, path != "/off" && s.Mode == capture.On:
 		return c.app.ShowDryRun()

@@ -107,8 +107,8 @@ func installUnitHooks(ctx context.Context, a *cli.App, units []string) error {
 		table.Add(change.Name, change.Name)
 	}
 
-	if out, err := exec.CommandContext(ctx, "systemctl", "daemon-reload").CombinedOutput(); err != nil {
-		return fmt.Errorf("reload systemd: %w: %s", err, strings.TrimSpace(string(out)))
+	if err := systemctl(ctx, "daemon-reload"); err != nil {
+		return fmt.Errorf("reload systemd: %w", err)
 	}
 
 	return a.ShowText(text.String(), table, changes)
