@@ -428,25 +428,10 @@ func TestBadFilesRefusalsAndFindings(t *testing.T) {
 	if len(s.Files[0].Problems) != 1 || !strings.HasPrefix(s.Files[0].Problems[0], "bad.hcl:2: port: ") {
 		t.Errorf("problems %q", s.Files[0].Problems)
 	}
-	want := fmt.Sprintf("web also listens on 0.0.0.0:%d, where it is reachable from outside the mesh → bind it to 127.0.0.1", port)
+	want := fmt.Sprintf("web also listens on 0.0.0.0:%d, where it is reachable from outside the mesh → "+
+		"once all its callers use the mesh, bind it to 127.0.0.1", port)
 	if !slices.Contains(s.Findings, want) {
 		t.Errorf("findings %q, want %q", s.Findings, want)
-	}
-}
-
-func TestAdoptableServiceIsNotToldToBindToLoopback(t *testing.T) {
-	t.Parallel()
-
-	b := newBench(t)
-	_, port := occupy(t, "tcp4", "0.0.0.0:0")
-	b.write("services.d/web.hcl", fmt.Sprintf("service \"web\" {\n port = %d\n adoptable = true\n}\n", port))
-	b.start()
-
-	status := b.status("loaded", func(s localapi.Status) bool { return len(s.Instances) == 1 })
-	for _, finding := range status.Findings {
-		if strings.Contains(finding, "bind it to") {
-			t.Errorf("unexpected advice: %s", finding)
-		}
 	}
 }
 

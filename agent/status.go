@@ -63,7 +63,7 @@ func (h *host) status() localapi.Status {
 	if s.TrustDomain != "" {
 		s.Recent = slices.DeleteFunc(catalog.TrimProblems(h.problems.Find()), func(p catalog.Problem) bool { return slices.Contains(s.Broken, p) })
 	}
-	s.Findings = slices.Concat(exposed(h.capture.Status().Unprotected(services.Services)), h.capture.Status().Findings)
+	s.Findings = slices.Concat(exposed(h.capture.Status().Unprotected(services.Services), s.NodeRecord), h.capture.Status().Findings)
 	s.Findings = append(s.Findings, callerAddressFindings(h, services.Services)...)
 	return s
 }
@@ -95,7 +95,7 @@ func deniedIn(config proxy.Config) []localapi.DeniedUpstream {
 
 // exposed lists the applications that are reachable without the mesh, because they
 // don't listen only on the loopback address in their definition.
-func exposed(services []source.Service) []string {
+func exposed(services []source.Service, node *catalog.Node) []string {
 	var found []string
 	sockets := map[netns.Namespace][]procnet.Socket{}
 	for _, s := range services {
@@ -115,8 +115,8 @@ func exposed(services []source.Service) []string {
 				if l.Address.Port() != p.Port || l.Address.Addr().Unmap().IsLoopback() {
 					continue
 				}
-				finding := fmt.Sprintf("%s also listens on %s, where it is reachable from outside the mesh → bind it to %s",
-					d.Ref().Short(), netip.AddrPortFrom(l.Address.Addr().Unmap(), l.Address.Port()), d.Address)
+				finding := fmt.Sprintf("%s also listens on %s, where it is reachable from outside the mesh%s",
+					d.Ref().Short(), netip.AddrPortFrom(l.Address.Addr().Unmap(), l.Address.Port()), exposureAdvice(d, node))
 				if !slices.Contains(found, finding) {
 					found = append(found, finding)
 				}
@@ -124,4 +124,17 @@ func exposed(services []source.Service) []string {
 		}
 	}
 	return found
+}
+
+// exposureAdvice returns how to close an exposed port, as the end of a sentence. A node lists its addresses so that cluster
+// members can be called at them, and such software usually advertises the address that it is bound to.
+func exposureAdvice(d catalog.Definition, node *catalog.Node) string {
+	switch {
+	case d.Protect: // the port closes when capture is on and the permissive period is over
+		return ""
+	case node != nil && len(node.Addresses) > 0:
+		return " → once all its callers use the mesh, set protect = true, which keeps the address that it advertises"
+	default:
+		return " → once all its callers use the mesh, bind it to " + d.Address
+	}
 }

@@ -45,7 +45,10 @@ type Problem struct {
 	Harmless bool `json:"harmless,omitzero"`
 }
 
-var errNoWorkload = errors.New(`its definition does not identify its processes: add workload { user = "…" }`)
+// errNoWorkload has an exception for a cluster's bus or controller port. Giving it the user of the main service would
+// make both fail.
+var errNoWorkload = errors.New(`its definition does not identify its processes: add workload { user = "…" }, ` +
+	"unless it only receives calls or is a second port of another service's process")
 
 // derivation computes the rules for all networks. Their callers have no ports until assignPorts is called.
 type derivation struct {
@@ -263,7 +266,8 @@ func (d *derivation) settle(r *Rules) {
 	r.Callers = slices.DeleteFunc(r.Callers, func(c Caller) bool {
 		i := slices.IndexFunc(all, func(o Caller) bool { return o.Service != c.Service && o.overlaps(c.Match) })
 		if i >= 0 {
-			d.problem(c.Service, "%s is not captured: it shares %s with %s, so their traffic is indistinguishable; give each service its own, or its own exact_unit",
+			d.problem(c.Service, "%s is not captured: it shares %s with %s, so their traffic is indistinguishable; give each service its own, or its own exact_unit; "+
+				"if they are one process, only the service that makes the calls needs a workload",
 				c.Service.Short(), c.Who, all[i].Service.Short())
 			r.Refused = append(r.Refused, c)
 		}

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
@@ -61,6 +62,39 @@ func TestWarningsFollowTheStage(t *testing.T) {
 
 		if got != row.want {
 			t.Errorf("%s: got %q, want %q", name, got, row.want)
+		}
+	}
+}
+
+func TestCapturedCallToOwnAddressIsNoBypass(t *testing.T) {
+	member := catalog.Definition{Name: "nats", Workload: catalog.Workload{User: "61001"}}
+	routes := catalog.Definition{Name: "routes", Protect: true, Ports: []catalog.DefinitionPort{{Name: "tcp", Port: 6222}}}
+	listed, unlisted := netip.MustParseAddrPort("10.1.0.1:6222"), netip.MustParseAddrPort("127.0.0.1:6222")
+
+	h := newHost(Inputs{
+		Services: []source.Service{{Definition: member}, {Definition: routes}},
+		Adoption: func(catalog.Name) (catalog.Adoption, bool) { return catalog.Adoption{}, false },
+		Capture: []*capture.Rules{{
+			Instances: []netip.AddrPort{listed},
+			Callers:   []capture.Caller{{Service: member.Ref()}},
+			Protected: []capture.Protected{{Service: routes.Ref(), Port: 6222, Transport: "tcp"}},
+		}},
+	}, false)
+	h.addresses = []netip.Addr{listed.Addr()}
+
+	for outbound, want := range map[call]int{
+		{Caller: workload{User: 61001}, Destination: listed}:   0,
+		{Caller: workload{User: 61001}, Destination: unlisted}: 1,
+		{Caller: workload{User: 61002}, Destination: listed}:   1,
+	} {
+		calls, now := newHistory(), time.Now()
+		calls.usage(outbound).Last = now
+
+		var w warnings
+		w.track(h, now)
+
+		if got := w.problems(h, calls, now); len(got) != want {
+			t.Errorf("%+v: got %+v, want %d warnings", outbound, got, want)
 		}
 	}
 }

@@ -3,11 +3,13 @@ package observe
 import (
 	"fmt"
 	"maps"
+	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/catalog"
 )
 
@@ -161,8 +163,10 @@ func (w *warnings) liveCallers(h *host, calls *history, now time.Time) map[uint1
 			live[number] = append(live[number], call.Source.String())
 		case call.Inbound:
 			live[number] = append(live[number], otherCallers)
-		case h.isLocalBypass(call) && owners.of(call.Caller).Service != state.policy.service:
-			live[number] = append(live[number], localCaller)
+		case h.isLocalBypass(call):
+			if caller := owners.of(call.Caller).Service; caller != state.policy.service && !h.capturesUnseen(caller, call.Destination) {
+				live[number] = append(live[number], localCaller)
+			}
 		}
 	}
 
@@ -194,6 +198,19 @@ func (h *host) isLocalBypass(c call) bool {
 
 		return c.Caller.Container != "" || !exempt
 	}
+}
+
+// capturesUnseen reports whether capture redirects a service's calls to an address, as when a cluster member dials its own.
+// Only discovery logs redirections, so without it such a call looks direct.
+func (h *host) capturesUnseen(service catalog.Name, to netip.AddrPort) bool {
+	if h.discover || len(h.Capture) == 0 {
+		return false
+	}
+
+	rules := h.Capture[0]
+
+	return (slices.Contains(rules.Instances, to) || slices.Contains(rules.Routed[service], to)) &&
+		slices.ContainsFunc(rules.Callers, func(c capture.Caller) bool { return c.Service == service })
 }
 
 // name returns the text that names a port's callers, or "" if none is live.
