@@ -100,7 +100,7 @@ type Config struct {
 	Tracing *otlp.Config `json:"tracing,omitzero"`
 
 	// LogLevel is debug, info, warn or error; info by default.
-	LogLevel string `json:"log_level,omitempty"`
+	LogLevel string `json:"log_level,omitempty" keyword:"lower"`
 
 	// AwaitToken makes Run wait for a join token that doesn't exist yet. Otherwise Run
 	// fails.
@@ -131,7 +131,7 @@ type Metrics struct {
 // Proxy is the proxy block in agent.hcl.
 type Proxy struct {
 	// Program selects the data plane: "mesh-proxy" (the default) or "envoy", which receives xDS on Socket.
-	Program string `json:"program,omitempty"`
+	Program string `json:"program,omitempty" keyword:"lower"`
 	// Socket is the Unix socket on which mesh-proxy receives its plan.
 	Socket string `json:"socket,omitempty"`
 	// ID is the ID of the host's proxy: the host name by default, as in mesh-proxy.

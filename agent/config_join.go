@@ -26,7 +26,7 @@ type Join struct {
 	KeyFile         string `json:"key_file,omitempty"`
 	// Cloud is aws, gcp or azure. The host presents the identity document from that cloud's metadata
 	// service. MetadataURL overrides the service's usual address.
-	Cloud       string `json:"cloud,omitempty"`
+	Cloud       string `json:"cloud,omitempty" keyword:"lower"`
 	MetadataURL string `json:"metadata_url,omitempty"`
 	// Rejoin makes a host attest again after its node is deleted. It is for hosts that can't be given a join token.
 	Rejoin bool `json:"rejoin,omitzero"`

@@ -43,7 +43,7 @@ type Adoption struct {
 	Name string `json:"name"`
 	// Namespace is DefaultNamespace when empty.
 	Namespace string `json:"namespace,omitempty"`
-	Stage     Stage  `json:"stage"`
+	Stage     Stage  `json:"stage" keyword:"lower"`
 	// Addresses are captured from StageRouted on, even while their instances are down.
 	Addresses []AdoptedAddress `json:"addresses,omitempty"`
 	// OpenPorts names the ports that accept direct connections even at StageClosed.

@@ -132,7 +132,7 @@ type Check struct {
 	// FollowRedirects makes an http check follow redirects. The TLS settings then also apply to their targets.
 	FollowRedirects bool `json:"follow_redirects,omitzero"`
 	// InitialStatus is the status until the first result. It defaults to critical.
-	InitialStatus Health `json:"initial_status,omitempty"`
+	InitialStatus Health `json:"initial_status,omitempty" keyword:"lower"`
 	// TLS makes a tcp or grpc check use TLS. The certificate is verified as for an https URL.
 	TLS bool `json:"tls,omitzero"`
 	// CAFile is the absolute path of a PEM file with the root certificates to trust. It defaults to the system

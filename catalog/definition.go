@@ -28,7 +28,7 @@ type Definition struct {
 	Port  uint16           `json:"port,omitzero"`
 	Ports []DefinitionPort `json:"ports,omitempty"`
 	// Protocol applies to Port.
-	Protocol Protocol `json:"protocol,omitempty"`
+	Protocol Protocol `json:"protocol,omitempty" keyword:"lower"`
 	// Upgrade applies to Port. See ServicePort.
 	Upgrade bool `json:"upgrade,omitzero"`
 	// Delivery applies to Port.
@@ -85,7 +85,7 @@ type ExternalTLS struct {
 type DefinitionPort struct {
 	Name     string   `json:"name"`
 	Port     uint16   `json:"port"`
-	Protocol Protocol `json:"protocol,omitempty"`
+	Protocol Protocol `json:"protocol,omitempty" keyword:"lower"`
 	// Default marks the port that is used when a caller does not specify one.
 	Default bool `json:"default,omitzero"`
 	// Upgrade has the same meaning as in ServicePort.

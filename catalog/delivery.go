@@ -14,7 +14,7 @@ type Delivery struct {
 	// UpgradeWebSocket is always accepted.
 	AcceptUpgrades []string `json:"accept_upgrades,omitempty"`
 	// Forwarded selects the headers that contain the caller's address.
-	Forwarded Forwarded `json:"forwarded,omitempty"`
+	Forwarded Forwarded `json:"forwarded,omitempty" keyword:"lower"`
 	// ProxyProtocol starts each connection to a ProtocolTCP port with a PROXY protocol version 2 header that
 	// contains the caller's address.
 	ProxyProtocol bool `json:"proxy_protocol,omitzero"`

@@ -21,7 +21,7 @@ type Egress struct {
 	Ports []uint16 `json:"ports,omitempty"`
 	// Protocol is ProtocolAuto for HTTP and TLS traffic, which must name the requested host, or ProtocolTCP for
 	// any traffic.
-	Protocol Protocol `json:"protocol,omitempty"`
+	Protocol Protocol `json:"protocol,omitempty" keyword:"lower"`
 	// TLS, if set, encrypts the application's plaintext traffic.
 	TLS *EgressTLS `json:"tls,omitempty"`
 	// Addresses are the non-public IP addresses and CIDR ranges that the hosts are allowed to resolve to.

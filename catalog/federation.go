@@ -18,7 +18,7 @@ type Federation struct {
 	// URL is the bundle endpoint. If it is empty, Bundle is used indefinitely.
 	URL string `json:"url,omitempty"`
 	// Profile is how the endpoint is authenticated: ProfileWeb or ProfileSPIFFE.
-	Profile string `json:"profile,omitempty"`
+	Profile string `json:"profile,omitempty" keyword:"lower"`
 	// EndpointID is the endpoint's SPIFFE ID, for ProfileSPIFFE. A trailing "*" matches any single segment.
 	EndpointID string `json:"endpoint_id,omitempty"`
 	// CAPEM contains the endpoint's root certificates, for ProfileWeb. It defaults to the server's system trust

@@ -23,7 +23,7 @@ type Policy struct {
 // A PolicyRule grants verbs on the resources that match all of its fields.
 type PolicyRule struct {
 	// Kinds are values from PolicyKinds, or "*" by itself for all kinds, including any added in later versions.
-	Kinds []string `json:"kinds"`
+	Kinds []string `json:"kinds" keyword:"lower"`
 	// Namespace is a namespace name or "*". It applies only to namespaced kinds, such as services and
 	// instances. For intentions, it matches the destination's namespace.
 	Namespace string `json:"namespace,omitempty"`
@@ -32,7 +32,7 @@ type PolicyRule struct {
 	// operator, snapshot and audit kinds have no names.
 	Name string `json:"name,omitempty"`
 	// Verbs are "read", "write", which includes read, and, for services, "tap".
-	Verbs []string `json:"verbs"`
+	Verbs []string `json:"verbs" keyword:"lower"`
 }
 
 // A Role is a named set of access policies.

@@ -96,12 +96,12 @@ type Service struct {
 // A ServicePort is a named port of a service. Each instance chooses its own port number.
 type ServicePort struct {
 	Name     string   `json:"name"`
-	Protocol Protocol `json:"protocol,omitempty"`
+	Protocol Protocol `json:"protocol,omitempty" keyword:"lower"`
 	// Default marks the port that is used when a caller does not specify one.
 	Default bool `json:"default,omitzero"`
 	// Was is the port's protocol before it was corrected. Instances that still declare it are treated as if
 	// they declared Protocol.
-	Was Protocol `json:"was,omitempty"`
+	Was Protocol `json:"was,omitempty" keyword:"lower"`
 	// Upgrade makes the proxies use HTTP/2 between each other for a ProtocolHTTP port. The applications still
 	// see HTTP/1.
 	Upgrade bool `json:"upgrade,omitzero"`

@@ -18,7 +18,7 @@ type Upstream struct {
 	Subset   string `json:"subset,omitempty"`
 	Instance string `json:"instance,omitempty"`
 	// Protocol is the protocol of the local port: ProtocolTCP (the default) or ProtocolUDP.
-	Protocol Protocol `json:"protocol,omitempty"`
+	Protocol Protocol `json:"protocol,omitempty" keyword:"lower"`
 	// LocalPort and LocalSocket are mutually exclusive.
 	LocalPort uint16 `json:"local_port,omitzero"`
 	// LocalAddress is an IP address; DefaultAddress when empty.

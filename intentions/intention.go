@@ -37,7 +37,7 @@ type Intention struct {
 	// Destination is "api", "ns/api", "ns/*" or "*".
 	Destination string `json:"destination"`
 	// Action applies to all traffic. Exactly one of Action and Rules is set.
-	Action Action `json:"action,omitempty"`
+	Action Action `json:"action,omitempty" keyword:"lower"`
 	// Rules are evaluated for each HTTP request, and the first match wins. Non-HTTP traffic is denied.
 	Rules []Rule `json:"rules,omitempty"`
 	// Ports lists the destination ports that the intention covers, by default all. Requests to other ports are
@@ -50,7 +50,7 @@ type Intention struct {
 	// JWT is a token requirement that is checked before Action or Rules. Non-HTTP traffic is denied.
 	JWT *JWTMatch `json:"jwt,omitempty"`
 	// Mode specifies whether the intention is enforced.
-	Mode Mode `json:"mode,omitempty"`
+	Mode Mode `json:"mode,omitempty" keyword:"lower"`
 	// Observe is a proposed change that is observed while the intention itself remains enforced.
 	Observe *Trial `json:"observe,omitempty"`
 	// Temporary is access that overrides the fields above for a limited time, in order of expiry. The first entry that hasn't
@@ -74,7 +74,7 @@ func (i Intention) RouteOnly() bool { return len(i.Ports) == 1 && i.Ports[0] == 
 // ignoring letter case and a trailing slash. For example, a deny rule for "/admin" matches "/Admin/" and
 // "/admin;x", and one for "/a:b" matches "/a%3Ab", but an allow rule does not.
 type Rule struct {
-	Action Action `json:"action"`
+	Action Action `json:"action" keyword:"lower"`
 	// Methods lists the methods; none means any. In a deny rule, letter case is ignored, and GET includes HEAD.
 	Methods []string `json:"methods,omitempty"`
 	// Path is the whole path.

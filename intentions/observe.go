@@ -24,7 +24,7 @@ const (
 // A Trial is a proposed change to an enforced intention, which is observed but not enforced. It replaces all
 // four of the corresponding fields.
 type Trial struct {
-	Action Action    `json:"action,omitempty"`
+	Action Action    `json:"action,omitempty" keyword:"lower"`
 	Rules  []Rule    `json:"rules,omitempty"`
 	Ports  []string  `json:"ports,omitempty"`
 	JWT    *JWTMatch `json:"jwt,omitempty"`

@@ -15,7 +15,7 @@ const maxTemporary = 16
 // Temporary is access that overrides an intention until it expires. It replaces the intention's action, rules, ports and
 // JWT condition as a group, and must allow something.
 type Temporary struct {
-	Action  Action    `json:"action,omitempty"`
+	Action  Action    `json:"action,omitempty" keyword:"lower"`
 	Rules   []Rule    `json:"rules,omitempty"`
 	Ports   []string  `json:"ports,omitempty"`
 	JWT     *JWTMatch `json:"jwt,omitempty"`

@@ -99,7 +99,7 @@ type Config struct {
 	ECS        attest.Regions  `json:"ecs,omitempty"`
 
 	// LogLevel is debug, info, warn or error; info by default.
-	LogLevel string `json:"log_level,omitempty"`
+	LogLevel string `json:"log_level,omitempty" keyword:"lower"`
 
 	// Version is the binary's version, reported in the status.
 	Version string `json:"-"`

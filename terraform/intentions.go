@@ -260,7 +260,7 @@ func (r *intentionsResource) write(ctx context.Context, tree map[string]any, fre
 	var refs []client.Ref
 	for _, source := range slices.Sorted(maps.Keys(bySource(tree))) {
 		one := r.intention(tree, source)
-		spec, err := tfshape.Write(r.one.attributes, one)
+		spec, err := r.one.spec(one)
 		if err != nil {
 			return failure(tried, err)
 		}

@@ -18,6 +18,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
@@ -94,16 +95,26 @@ func (r *kindResource) checkNames(tree map[string]any) (all diag.Diagnostics) {
 }
 
 func (r *kindResource) check(tree map[string]any) diag.Diagnostics {
-	spec, err := tfshape.Write(r.attributes, tree)
+	spec, err := r.spec(tree)
 	if err == nil {
 		err = r.form.Validate(spec)
 	}
 	return problems(r.attributes, tree, err)
 }
 
+// spec returns the spec that tree describes, in canonical spelling. The plan and the state keep the user's spelling.
+func (r *kindResource) spec(tree map[string]any) (json.RawMessage, error) {
+	written, err := tfshape.Write(r.attributes, tree)
+	if err != nil {
+		return nil, err
+	}
+	canonical, _ := manifest.CanonicalJSON(written, r.form.Type)
+	return canonical, nil
+}
+
 // full returns tree with all defaults filled in, and a reference to the resource, whose name tree must contain.
 func (r *kindResource) full(tree map[string]any) (map[string]any, client.Ref, error) {
-	spec, err := tfshape.Write(r.attributes, tree)
+	spec, err := r.spec(tree)
 	if err != nil {
 		return nil, client.Ref{}, err
 	}
@@ -136,8 +147,13 @@ func normalizeBoth(prior, next tftypes.Value, full func(map[string]any) (map[str
 	return x, y
 }
 
+// normalize returns tree in a form for comparison. The name includes the namespace, because it can be written that way:
+// "shop/api" must not be kept as a spelling of "api" when the namespace changes.
 func (r *kindResource) normalize(tree map[string]any) (map[string]any, error) {
-	full, _, err := r.full(tree)
+	full, ref, err := r.full(tree)
+	if full["name"] != nil {
+		full["name"] = ref.Path()
+	}
 	return full, err
 }
 
@@ -230,7 +246,7 @@ func (r *kindResource) add(ctx context.Context, ref client.Ref, tree, full map[s
 // create writes a new resource. It adopts an existing one if nothing in it would change or be lost, because agents also create services and
 // nodes, and an earlier response may have been lost.
 func (r *kindResource) create(ctx context.Context, ref client.Ref, tree, full map[string]any) (client.Result, error) {
-	spec, err := tfshape.Write(r.attributes, tree)
+	spec, err := r.spec(tree)
 	if err != nil {
 		return client.Result{}, err
 	}
@@ -379,7 +395,7 @@ func (r *kindResource) Update(ctx context.Context, req resource.UpdateRequest, r
 }
 
 func (r *kindResource) update(ctx context.Context, ref client.Ref, tree map[string]any) diag.Diagnostics {
-	spec, err := tfshape.Write(r.attributes, tree)
+	spec, err := r.spec(tree)
 	var result client.Result
 	if err == nil {
 		// A route that depends on what this update removes may be changed in the same run.

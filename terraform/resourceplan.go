@@ -11,7 +11,6 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/export/tfshape"
 )
 
 // inUseKey marks, in the private state of a planned deletion, a namespace or service that had instances at plan time.
@@ -127,7 +126,7 @@ func (r *kindResource) object(tree map[string]any) (o object, named bool) {
 	if !reflect.DeepEqual(known(tree, nil), any(tree)) {
 		return o, true
 	}
-	if spec, err := tfshape.Write(r.attributes, tree); err == nil {
+	if spec, err := r.spec(tree); err == nil {
 		if full, _, err := r.fullSpec(spec); err == nil {
 			o.spec, o.full = spec, full
 		}

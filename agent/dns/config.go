@@ -32,7 +32,7 @@ type Config struct {
 	// default uses port 53, because resolv.conf can't specify a port.
 	ContainerAddress string `json:"container_address,omitempty"`
 	// Forward says which listeners forward queries for other names; ForwardContainers when empty.
-	Forward string `json:"forward,omitempty"`
+	Forward string `json:"forward,omitempty" keyword:"lower"`
 	// Recursors are the name servers to forward to, as IP or IP:PORT. When empty, they are those of the host.
 	Recursors []string `json:"recursors,omitempty"`
 	// ForwardClients are the CIDR ranges for which Addresses forward, in addition to the host itself.

@@ -44,6 +44,9 @@ func (l Labels) Off(key string) bool {
 	return err == nil && !on
 }
 
+// ProtocolOf returns the protocol that a label names, in any letter case.
+func ProtocolOf(text string) catalog.Protocol { return catalog.Protocol(strings.ToLower(text)) }
+
 // Wanted reports whether the workload has opted in to the mesh.
 func (l Labels) Wanted() bool { return len(l) > 0 && !l.Off("enable") }
 
@@ -103,7 +106,7 @@ func (r *reader) read(value string) {
 		"service":            func() { d.Name = value },
 		"namespace":          func() { d.Namespace = value },
 		"port":               func() { d.Port = r.port(value) },
-		"protocol":           func() { d.Protocol = catalog.Protocol(value) },
+		"protocol":           func() { d.Protocol = ProtocolOf(value) },
 		"default_port":       later,
 		"address":            func() { d.Address = r.loopback(value) },
 		"forward_proxy":      func() { d.ForwardProxy = &catalog.ForwardProxy{Port: r.port(value)} },
@@ -141,7 +144,7 @@ func (r *reader) read(value string) {
 	case group == "port":
 		number, protocol, _ := strings.Cut(value, "/")
 		r.labels[fmt.Sprintf("ports[%d]", len(d.Ports))] = r.key
-		d.Ports = append(d.Ports, catalog.DefinitionPort{Name: name, Port: r.port(number), Protocol: catalog.Protocol(protocol)})
+		d.Ports = append(d.Ports, catalog.DefinitionPort{Name: name, Port: r.port(number), Protocol: ProtocolOf(protocol)})
 	case group == "upstream" && name != "":
 		r.labels[fmt.Sprintf("upstreams[%d]", len(d.Upstreams))] = r.key
 		d.Upstreams = append(d.Upstreams, r.upstream(name, value))
@@ -160,7 +163,7 @@ func (r *reader) read(value string) {
 // upstream parses the label upstream.NAME, where NAME is SERVICE[.PORT], optionally followed by .subset.SUBSET or .instance.INSTANCE.
 func (r *reader) upstream(name, value string) catalog.Upstream {
 	number, protocol, _ := strings.Cut(value, "/")
-	u := catalog.Upstream{Protocol: catalog.Protocol(protocol), LocalPort: r.port(number)}
+	u := catalog.Upstream{Protocol: ProtocolOf(protocol), LocalPort: r.port(number)}
 	u.Service, u.Port, _ = strings.Cut(name, ".")
 	selects := func(text string) bool {
 		switch kind, selected, complete := strings.Cut(text, "."); {

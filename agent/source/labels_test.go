@@ -22,7 +22,8 @@ func apply(text string) (source.Service, error) {
 
 func TestLabels(t *testing.T) {
 	for labels, want := range map[string]string{
-		"enable=True": `{"name":"c"}`,
+		"port=80 protocol=HTTP":                   `"protocol":"http"`,
+		"enable=True":                             `{"name":"c"}`,
 		"service=api port=web tags=a,b, meta.v=1": `{"name":"api","port":81,"tags":["a","b"],"meta":{"v":"1"}}`,
 		"upstream.batch/db.admin=5432":            `[{"service":"batch/db","port":"admin","local_port":5432}]`,
 		"port.a=1/grpc port.b=2 default_port=b":   `[{"name":"a","port":1,"protocol":"grpc"},{"name":"b","port":2,"default":true}]`,

@@ -27,7 +27,7 @@ const (
 // Config is the ca block of server.hcl. It contains paths to secrets, but never the secrets themselves.
 type Config struct {
 	// Provider applies to a new cluster and to the next rotation, and defaults to Builtin. The store records which provider is active.
-	Provider string `json:"provider,omitempty"`
+	Provider string `json:"provider,omitempty" keyword:"lower"`
 	// LeafTTL and NodeTTL are between ca.MinTTL and ca.MaxTTL: 24 h and 720 h by default.
 	LeafTTL catalog.Duration `json:"leaf_ttl,omitzero"`
 	NodeTTL catalog.Duration `json:"node_ttl,omitzero"`

@@ -53,11 +53,11 @@ func (p Protocol) EndsTLS() bool { return p == HTTPS || p == TLS }
 type Listener struct {
 	Name     string   `json:"name"`
 	Port     uint16   `json:"port"`
-	Protocol Protocol `json:"protocol"`
+	Protocol Protocol `json:"protocol" keyword:"lower"`
 	// PublicPort is the port used in redirects to this listener. It defaults to Port.
 	PublicPort uint16 `json:"public_port,omitzero"`
 	// MinTLS is "1.2" or "1.3"; "1.2" when empty.
-	MinTLS string `json:"min_tls,omitempty"`
+	MinTLS string `json:"min_tls,omitempty" keyword:"lower"`
 	// ProxyProtocolFrom are the addresses whose connections start with a PROXY protocol header.
 	ProxyProtocolFrom Networks `json:"proxy_protocol_from,omitempty"`
 	// TrustedProxies are the addresses whose X-Forwarded-For and X-Forwarded-Proto headers are trusted.

@@ -73,8 +73,8 @@ func TestResourceJSONIsCanonical(t *testing.T) {
 		}
 	}
 
-	if manifest.DecodeConfig("a.json", []byte(written), new(gateway.Gateway)) == nil {
-		t.Error("DecodeConfig accepted JSON that isn't canonical")
+	if manifest.DecodeJSON([]byte(written), new(gateway.Gateway)) == nil {
+		t.Error("DecodeJSON accepted JSON that isn't canonical")
 	}
 }
 
@@ -82,14 +82,17 @@ func TestOtherSpellingsAreRejected(t *testing.T) {
 	t.Parallel()
 
 	for text, want := range map[string]string{
-		`port: "http"`:            "a.yaml:2: port: expected an integer",
-		`port: ""`:                "a.yaml:2: port: expected an integer",
-		`port: "0x50"`:            "a.yaml:2: port: expected an integer",
-		`port: "-80"`:             "a.yaml:2: port: expected an integer",
-		`port: "8.080"`:           "a.yaml:2: port: expected an integer",
-		`port: "80\n"`:            "a.yaml:2: port: expected an integer",
-		`port: "65536"`:           "a.yaml:2: port: invalid value 65536",
-		"port: 80\nprotocol: TPC": "a.yaml:3: protocol: ",
+		`port: "http"`:                          "a.yaml:2: port: expected an integer",
+		`port: ""`:                              "a.yaml:2: port: expected an integer",
+		`port: "0x50"`:                          "a.yaml:2: port: expected an integer",
+		`port: "-80"`:                           "a.yaml:2: port: invalid value -80",
+		`port: "8.080"`:                         "a.yaml:2: port: expected an integer",
+		`port: "80\n"`:                          "a.yaml:2: port: expected an integer",
+		`port: "65536"`:                         "a.yaml:2: port: invalid value 65536",
+		"external: true":                        "a.yaml:2: external: expected a quoted string",
+		"upstreams: [{service: a, port: 80}]":   "port: expected a quoted string",
+		"upstreams: [{local_socket_mode: 432}]": "local_socket_mode: expected a quoted string",
+		"port: 80\nprotocol: TPC":               "a.yaml:3: protocol: ",
 	} {
 		_, err := manifest.Definitions("a.yaml", []byte("name: web\n"+text))
 		if err == nil || !strings.Contains(err.Error(), want) {

@@ -237,8 +237,9 @@ func (r *hclReader) value(expr hclsyntax.Expression) *node {
 	line := expr.Range().Start.Line
 	switch e := expr.(type) {
 	case *hclsyntax.LiteralValueExpr:
-		n := r.literal(e.Val, line)
-		n.text = keepThousands(string(e.Range().SliceBytes(r.data)), n.text)
+		n, written := r.literal(e.Val, line), string(e.Range().SliceBytes(r.data))
+		n.text = keepThousands(written, n.text)
+		n.respelled = n.text != written
 		return n
 	case *hclsyntax.ParenthesesExpr:
 		return r.value(e.Expression)

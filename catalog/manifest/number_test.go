@@ -47,6 +47,13 @@ func TestScalarsAreReadAsMeantOrRefused(t *testing.T) {
 		{"hcl", "int = 10.000", "a.hcl:1: int: 10.000 is ambiguous"},
 		{"hcl", "int = 0x10", "a.hcl:1: "},
 		{"hcl", "text = 1.10", "a.hcl:1: text: expected a quoted string"},
+		{"hcl", "text = 74", " 74}"},
+		{"hcl", "text = 074", "a.hcl:1: text: expected a quoted string"},
+		{"yaml", "text: 0x10", "a.yaml:1: text: expected a quoted string"},
+		{"json", `{"text": 1e3}`, "a.json:1: text: expected a quoted string"},
+		{"json", `{"int": "-025", "float": "00.50", "bool": "True", "text": -1}`, "{-25 0.5 true -1}"},
+		{"json", `{"int": "10.000"}`, "a.json:1: int: expected an integer"},
+		{"json", `{"bool": "yes"}`, "a.json:1: bool: expected true or false"},
 		{"json", `{"int": 0443}`, "a.json:1: "},
 	} {
 		var into scalars

@@ -97,7 +97,7 @@ func kinds(p *problems, nodes []*node, orElse string, known []string) []kindNode
 			all = append(all, kindNode{orElse, n})
 		case kind == nil:
 			p.add(n.line, "kind", "missing: must be one of %s", strings.Join(known, ", "))
-		case kind.kind != nodeString || !slices.Contains(known, kind.text):
+		case kind.kind != nodeString || !slices.Contains(known, strings.ToLower(kind.text)):
 			p.add(kind.line, "kind", "unknown resource kind %q%s: must be one of %s", kind.text,
 				suggest(kind.text, known), strings.Join(known, ", "))
 		default:
@@ -105,7 +105,7 @@ func kinds(p *problems, nodes []*node, orElse string, known []string) []kindNode
 			if len(n.names)-len(rest.names) > 1 {
 				p.add(n.line, "kind", "specified twice: remove one")
 			}
-			all = append(all, kindNode{kind.text, rest})
+			all = append(all, kindNode{strings.ToLower(kind.text), rest})
 		}
 	}
 	return all

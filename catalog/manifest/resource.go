@@ -36,7 +36,7 @@ type Resource struct {
 	Kind, Name string
 	// Value is a struct of the kind's type, without defaults filled in.
 	Value any
-	// JSON is the resource as written in the file, without the kind, and with canonical ports and protocols.
+	// JSON is the resource as written in the file, without the kind, and with canonical spellings (see CanonicalJSON).
 	JSON []byte
 
 	kind Kind
@@ -164,6 +164,16 @@ func decodeNodeChecks(p *problems, docs []document) (all []catalog.Check) {
 // defaults. Fields are matched by their json tags, and an unlabeled HCL block is a nested struct. If the struct has a Validate
 // method, its field errors get line numbers. On error, the struct may be partially filled.
 func DecodeConfig(filename string, data []byte, into any) error {
+	return decodeObject(filename, data, into, func(d *document) { d.canonicalize(reflect.TypeOf(into).Elem()) })
+}
+
+// DecodeJSON is like DecodeConfig for the body of a request, but accepts only canonical spellings.
+func DecodeJSON(data []byte, into any) error {
+	return decodeObject("body.json", data, into, func(*document) {})
+}
+
+// decodeObject decodes a file that has a single object. It calls prepare first, unless the file is JSON that is valid as written.
+func decodeObject(filename string, data []byte, into any, prepare func(*document)) error {
 	p := &problems{file: filename}
 	var root *node
 	switch f, data := formatOf(p, data); f {
@@ -196,6 +206,7 @@ func DecodeConfig(filename string, data []byte, into any) error {
 	}
 	d := newDocument(p, "", root)
 	if len(p.errs) == 0 {
+		prepare(&d)
 		d.decode(p, into)
 	}
 	return p.err()

@@ -45,6 +45,8 @@ type node struct {
 	// text is the value of a string, and the JSON text of a number, true or
 	// false.
 	text string
+	// respelled is set if the file wrote a number or boolean in another way than text, such as 0x10 or True.
+	respelled bool
 	// items are the elements of an array, or the values of an object in the
 	// order of names.
 	items []*node

@@ -47,11 +47,11 @@ type ACME struct {
 	// Hosts are DNS names, which may begin with "*.".
 	Hosts []string `json:"hosts"`
 	// Challenge is HTTP01 by default.
-	Challenge ChallengeType `json:"challenge,omitempty"`
+	Challenge ChallengeType `json:"challenge,omitempty" keyword:"lower"`
 	// Profile is a profile from the issuer's ACME directory. If it is empty, the issuer chooses.
 	Profile string `json:"profile,omitempty"`
 	// KeyType is P256 by default.
-	KeyType KeyType `json:"key_type,omitempty"`
+	KeyType KeyType `json:"key_type,omitempty" keyword:"lower"`
 }
 
 // ChallengeType is an ACME method for proving control of a domain name.

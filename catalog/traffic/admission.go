@@ -122,7 +122,7 @@ type DescriptorEntry struct {
 	Value string `json:"value,omitempty"`
 	// Header names a header whose first value is used, or NoValue if it is missing.
 	Header string      `json:"header,omitempty"`
-	From   RequestPart `json:"from,omitempty"`
+	From   RequestPart `json:"from,omitempty" keyword:"lower"`
 }
 
 // NoValue stands in for a missing header, so that omitting the header doesn't bypass the limit.

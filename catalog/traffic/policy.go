@@ -74,15 +74,15 @@ type Settings struct {
 	// PeerFailover comes after Failover, and is inherited as a whole.
 	PeerFailover *PeerFailover `json:"peer_failover,omitempty"`
 	// Balance is the load balancing algorithm. The default depends on the protocol.
-	Balance Algorithm `json:"balance,omitempty"`
+	Balance Algorithm `json:"balance,omitempty" keyword:"lower"`
 	// HashOn is the key of RingHash and Maglev. It is inherited together with Balance.
 	HashOn Key   `json:"hash_on,omitzero"`
-	Zones  Zones `json:"zones,omitempty"`
+	Zones  Zones `json:"zones,omitempty" keyword:"lower"`
 	// SlowStart is how long a new instance takes to get its full share.
 	SlowStart *catalog.Duration `json:"slow_start,omitempty"`
 	// MaxConnectionAge is the age after which a connection is closed gracefully.
 	MaxConnectionAge *catalog.Duration `json:"max_connection_age,omitempty"`
-	Deadline         Deadline          `json:"deadline,omitempty"`
+	Deadline         Deadline          `json:"deadline,omitempty" keyword:"lower"`
 }
 
 // Timeouts are the timeouts that the caller's proxy enforces. See catalog.Timeouts for the meaning of each

@@ -12,7 +12,7 @@ type Retry struct {
 	Attempts int `json:"attempts,omitzero"`
 	// On lists the failures to retry: "5xx", "gateway_error" (502 to 504), a status such as "429", "reset",
 	// "timeout" (of one attempt), or a gRPC status such as "unavailable".
-	On []string `json:"on,omitempty"`
+	On []string `json:"on,omitempty" keyword:"lower"`
 	// Methods are the methods that can be retried, by default the idempotent ones (RFC 9110, section 9.2.2). A
 	// request with an Idempotency-Key header can be retried regardless of its method. gRPC calls use POST.
 	Methods []string `json:"methods,omitempty"`

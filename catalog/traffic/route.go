@@ -46,7 +46,7 @@ type Rule struct {
 	// Timeouts, Retry, Balance and HashOn override the destination's service policy.
 	Timeouts Timeouts  `json:"timeouts,omitzero"`
 	Retry    Retry     `json:"retry,omitzero"`
-	Balance  Algorithm `json:"balance,omitempty"`
+	Balance  Algorithm `json:"balance,omitempty" keyword:"lower"`
 	HashOn   Key       `json:"hash_on,omitzero"`
 	Mirror   *Mirror   `json:"mirror,omitempty"`
 	Fault    *Fault    `json:"fault,omitempty"`
@@ -157,7 +157,7 @@ type Rewrite struct {
 // A Redirect makes the caller's proxy respond with an HTTP redirect. The query string is preserved.
 type Redirect struct {
 	Rewrite
-	Scheme string `json:"scheme,omitempty"`
+	Scheme string `json:"scheme,omitempty" keyword:"lower"`
 	// Status is 302 when 0.
 	Status int `json:"status,omitzero"`
 }
@@ -210,7 +210,7 @@ type Fault struct {
 	Percent    *float64         `json:"percent,omitempty"`
 	Delay      catalog.Duration `json:"delay,omitzero"`
 	Status     int              `json:"status,omitzero"`
-	GRPCStatus string           `json:"grpc_status,omitempty"`
+	GRPCStatus string           `json:"grpc_status,omitempty" keyword:"lower"`
 	Reset      bool             `json:"reset,omitzero"`
 	// For is how long the fault lasts after it is written, at most one day.
 	For catalog.Duration `json:"for"`

@@ -88,6 +88,7 @@ NOMAD_VAR_name.`,
 	f.StringVar(&i.verify, "verify", "", "directory of manifests, or from an earlier --out, to compare with Consul")
 	f.StringArrayVar(&i.accept, "accept", nil, "name of a difference to accept, or @FILE with one name per line (repeatable)")
 	f.StringVar(&i.defaultPolicy, "default-policy", "", "Consul's default intention policy, allow or deny, if its files don't specify one")
+	cli.Keyword(f, "default-policy")
 	i.jobs.flags(f)
 	return cli.Group(&cobra.Command{Use: "import", Short: "Convert configuration from another service mesh"}, a.Writes(c))
 }

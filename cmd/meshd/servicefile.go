@@ -40,7 +40,7 @@ func (s *serviceFlags) parse(c *cobra.Command, args []string) (service setup.Ser
 	if f := c.Flags(); f.Changed("port") && s.port == 0 || f.Changed("upstream") && len(s.upstreams) == 0 {
 		return service, errors.New("--port must be between 1 and 65535, and --upstream can't be empty")
 	}
-	service = setup.Service{Port: s.port, Protocol: catalog.Protocol(s.protocol)}
+	service = setup.Service{Port: s.port, Protocol: catalog.Protocol(strings.ToLower(s.protocol))}
 	if service.Name, err = catalog.ParseName(args[0]); err != nil {
 		return service, fmt.Errorf("invalid service name %w", err)
 	}

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -56,7 +57,7 @@ func (c Config) Validate() error {
 	for _, name := range slices.Sorted(maps.Keys(c.Namespaces)) {
 		p.Under("namespaces."+name, catalog.CheckLabel(c.Namespaces[name]))
 	}
-	if !slices.Contains([]string{"", "IPv4", "IPv6"}, c.IPFamily) {
+	if !slices.Contains([]string{"", "ipv4", "ipv6"}, strings.ToLower(c.IPFamily)) {
 		p.Add("ip_family", "invalid value %q: must be IPv4 or IPv6", c.IPFamily)
 	}
 	for _, e := range catalog.FieldErrors(c.connects("192.0.2.1:80").Validate()) {

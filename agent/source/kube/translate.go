@@ -109,7 +109,7 @@ func (t translation) labels() (source.Labels, map[string]kube.ServicePort, error
 			written = cmp.Or(written, labels["protocol"])
 		}
 		p := chosen[key]
-		protocol := cmp.Or(catalog.Protocol(written), protocolOf(p))
+		protocol := cmp.Or(source.ProtocolOf(written), protocolOf(p))
 		if transport := cmp.Or(p.Protocol, "TCP"); transport == "SCTP" || (transport == "UDP") != (protocol == catalog.ProtocolUDP) {
 			return nil, nil, fmt.Errorf("port %d uses %s, which the mesh cannot proxy as %s: choose another port with %sport", p.Port, transport, protocol, source.Prefix)
 		}
@@ -137,7 +137,7 @@ func (t translation) endpoints(parts []kube.EndpointSlice) []endpoint {
 		byID := map[string]endpoint{}
 		for _, part := range parts {
 			for _, one := range part.Endpoints {
-				if part.AddressType != family || len(one.Addresses) == 0 {
+				if !strings.EqualFold(part.AddressType, family) || len(one.Addresses) == 0 {
 					continue
 				}
 				e := endpoint{one, part.Ports}

@@ -37,10 +37,10 @@ type Config struct {
 	// OTLP is the collector's URL. The scheme determines whether TLS is used.
 	OTLP string `json:"otlp"`
 	// Protocol is grpc or http. The default is grpc for port 4317 and http otherwise.
-	Protocol string `json:"protocol,omitempty"`
+	Protocol string `json:"protocol,omitempty" keyword:"lower"`
 	// Sample, Propagators, Consistent and FailuresPerSecond are as in proxy.Tracing; nil selects the default.
 	Sample            *float64 `json:"sample,omitzero"`
-	Propagators       []string `json:"propagators,omitempty"`
+	Propagators       []string `json:"propagators,omitempty" keyword:"lower"`
 	Consistent        bool     `json:"consistent,omitzero"`
 	FailuresPerSecond *int     `json:"failures_per_second,omitzero"`
 	// Metrics controls whether durations are exported. By default, they are exported as long as the collector accepts metrics.

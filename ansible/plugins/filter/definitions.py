@@ -34,6 +34,7 @@ from collections.abc import Mapping
 from typing import Any, Callable
 
 from ansible.errors import AnsibleFilterError
+from ansible_collections.meshd.mesh.plugins.module_utils.patterns import with_namespace
 
 
 def definitions(services: Any) -> list[dict[str, Any]]:
@@ -52,7 +53,7 @@ def definitions(services: Any) -> list[dict[str, Any]]:
     for service in services:
         if not isinstance(service, Mapping) or not service.get("name"):
             raise AnsibleFilterError(f"invalid entry {service!r} in mesh_services: each service needs a name")
-    return [dict(service) for service in services]
+    return [with_namespace(service) for service in services]
 
 
 class FilterModule:

@@ -15,6 +15,7 @@ from ansible.module_utils.basic import AnsibleModule, _load_params
 
 from .api import LONG_TIMEOUT, MANY_RESOURCES, Client, MeshError, connect, getenv
 from .kinds import NAMESPACED
+from .patterns import with_namespace
 from .predictions import DEPENDENT, apply_after, delete_after, mesh_of, predictions
 from .preview import task_warnings
 
@@ -336,6 +337,7 @@ def ref_of(kind: str, spec: dict[str, Any]) -> dict[str, Any]:
     if kind == "intention":
         parts = split_name(wanted(kind, spec, "destination")) + split_source(wanted(kind, spec, "source"))
     elif kind in NAMESPACED:
+        spec = with_namespace(spec)
         parts = [spec.get("namespace") or "default", wanted(kind, spec, "name")]
     else:
         parts = [wanted(kind, spec, "name")]
@@ -377,4 +379,4 @@ def as_resource(item: dict[str, Any]) -> dict[str, Any]:
     """Return a resource of a manifest, whose kind and fields share one level, in the API's format."""
     if not item.get("kind"):
         raise MeshError("invalid", "a resource has no kind: specify one, such as intention")
-    return {"kind": str(item["kind"]), "spec": {name: value for name, value in item.items() if name != "kind"}}
+    return {"kind": str(item["kind"]).lower(), "spec": {name: value for name, value in item.items() if name != "kind"}}

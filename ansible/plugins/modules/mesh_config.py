@@ -105,6 +105,7 @@ from ansible.module_utils.basic import AnsibleModule
 
 from ansible_collections.meshd.mesh.plugins.module_utils.config import HEADER, UnsafeChange, check_server, next_text
 from ansible_collections.meshd.mesh.plugins.module_utils.hcl import read, render_services, scan, service_names
+from ansible_collections.meshd.mesh.plugins.module_utils.patterns import with_namespace
 
 UNITS = {"server": ["meshd-server"], "agent": ["mesh-proxy", "meshd-agent"]}
 
@@ -249,6 +250,7 @@ def plan_services(module: AnsibleModule, config: File) -> File:
         if before:
             module.warn(f"mesh_services is not set, so the services in {path} are kept: to remove them, set it to []")
         return File(path, before, before)
+    services = [with_namespace(service) for service in services]
     file = File(path, before, HEADER + render_services(services) if services else "")
     validate(module, file, VALIDATE_SERVICES)
     validate_directory(module, file)

@@ -53,6 +53,7 @@ func (a *App) Flags(root *cobra.Command) {
 	f.StringVar(&a.ContextName, "context", "", "context to use, as saved by meshctl login (MESH_CONTEXT)")
 	f.StringVarP(&a.Namespace, "namespace", "n", "", "namespace for unqualified names (MESH_NAMESPACE)")
 	f.StringVarP(&a.Format, "output", "o", "table", "output format: table, wide, json, yaml, csv or name")
+	Keyword(f, "output")
 	decimalFlags(root)
 	root.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
 		return Usage("%v%s; see %s --help", err, nearFlag(c, err.Error()), c.CommandPath())

@@ -89,7 +89,8 @@ are local ports, so the configuration stays valid as instances come and go.`,
 			if e.Service, err = a.Name(args[1]); err != nil {
 				return err
 			}
-			if err := e.checkFlags(args[0], len(hosts) > 0); err != nil {
+			program := strings.ToLower(args[0])
+			if err := e.checkFlags(program, len(hosts) > 0); err != nil {
 				return err
 			}
 			var plan proxy.Config
@@ -107,7 +108,7 @@ are local ports, so the configuration stays valid as instances come and go.`,
 			// HAProxy uses the first match, so sort as nginx would: exact names first, then the longest wildcard.
 			rank := func(s site) int { return cmp.Or(len(s.Suffix()), 1<<10) }
 			slices.SortStableFunc(e.Sites, func(x, y site) int { return rank(y) - rank(x) })
-			return template.Must(template.ParseFS(templates, args[0]+".tmpl")).Execute(a.Out, e)
+			return template.Must(template.ParseFS(templates, program+".tmpl")).Execute(a.Out, e)
 		},
 	}
 	agent.Flag(c)

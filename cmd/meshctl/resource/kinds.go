@@ -30,7 +30,7 @@ func Collections() []string {
 func ParseKind(s string) (client.Kind, error) {
 	near := Collections()
 	for _, k := range client.Kinds() {
-		if s == string(k) || s == k.Collection() {
+		if strings.EqualFold(s, string(k)) || strings.EqualFold(s, k.Collection()) {
 			return k, nil
 		}
 		near = append(near, string(k))

@@ -33,7 +33,7 @@ tcp or auto takes effect for each instance when you update its definition.`,
 		Example: `  meshctl services protocol api http --wait
   meshctl services protocol billing/api grpc --port admin`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return correctProtocol(cmd.Context(), a, args[0], catalog.Protocol(args[1]), port, w)
+			return correctProtocol(cmd.Context(), a, args[0], catalog.Protocol(strings.ToLower(args[1])), port, w)
 		},
 	}
 	c.Flags().StringVar(&port, "port", "", "port name (default: the service's default port)")

@@ -35,7 +35,7 @@ type Receiver struct {
 	TokenFile string `json:"token_file,omitempty"`
 	CAFile    string `json:"ca_file,omitempty"`
 	// Severity is the minimum severity to send: "warn" (the default) or "fail".
-	Severity string `json:"severity,omitempty"`
+	Severity string `json:"severity,omitempty" keyword:"lower"`
 	// Ignore lists alert codes and event kinds that are not sent.
 	Ignore []string `json:"ignore,omitempty"`
 }

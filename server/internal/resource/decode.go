@@ -27,7 +27,7 @@ func DecodeLarge(what string, raw []byte, v any) error {
 
 // Decode strictly decodes and validates user input. It rejects unknown, duplicate, and wrongly cased members.
 func Decode(what string, raw []byte, v any) error {
-	err := manifest.DecodeConfig("body.json", raw, v)
+	err := manifest.DecodeJSON(raw, v)
 	if err == nil {
 		return nil
 	}

@@ -82,6 +82,7 @@ func Command(app *cli.App) *cobra.Command {
 	flags := command.Flags()
 	flags.BoolVar(&o.all, "all", false, "adopt every discovered service, one at a time, and stop at the first failure")
 	flags.StringVar((*string)(&o.to), "to", "", "continue to this `STAGE`: seen, routed, enforced or closed (default: one step)")
+	cli.Keyword(flags, "to")
 	flags.BoolVar(&o.back, "back", false, "return to the previous stage; from seen, remove the adoption")
 	flags.StringSliceVar(&o.keepOpen, "keep-open", nil, "keep `SERVICE[:PORT]` open to clients outside the mesh (repeatable)")
 	flags.DurationVar(&o.watch, "watch", 30*time.Second, "how long to watch each step; 0s disables automatic rollback")

@@ -23,7 +23,7 @@ output names the rule that allows it, or the rule that is missing. Without NAME,
 the check covers all resources of the kind. Exits with code 0 for yes and 3 for no.`,
 		Example: "  meshctl can-i write intention default/api\n  meshctl can-i read nodes\n  meshctl can-i write service shop/cart --token-accessor 1f0c6a41d5b92e83",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			req := client.CanRequest{Verb: args[0], Kind: policyKind(args[1]), Accessor: accessor}
+			req := client.CanRequest{Verb: strings.ToLower(args[0]), Kind: policyKind(args[1]), Accessor: accessor}
 			if namespaced, _ := catalog.ScopeOfKind(req.Kind); !namespaced {
 				if err := a.RejectNamespace(args[1] + " has no namespace"); err != nil {
 					return err
@@ -54,7 +54,7 @@ the check covers all resources of the kind. Exits with code 0 for yes and 3 for 
 
 // policyKind parses a resource kind as used in access policies. It accepts singular and plural forms, and "-" for "_".
 func policyKind(s string) string {
-	s = strings.ReplaceAll(s, "-", "_")
+	s = strings.ReplaceAll(strings.ToLower(s), "-", "_")
 	for _, k := range catalog.PolicyKinds() {
 		if s == k || s == client.Kind(k).Collection() {
 			return k

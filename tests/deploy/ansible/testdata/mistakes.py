@@ -407,6 +407,15 @@ class Plugins(unittest.TestCase):
         self.assertEqual(uncovered(["web", "api", "a/web", "b/x"], ["default/web", "b/*"]), ["api", "a/web"])
         self.assertEqual(uncovered(["web", "b/x"], ["*"]), [])
 
+    def test_qualified_names(self) -> None:
+        definitions = load("filter.definitions").definitions
+        self.assertEqual(definitions({"shop/api": None}), [{"name": "api", "namespace": "shop"}])
+        conflict = [{"name": "shop/api", "namespace": "web"}]
+        self.assertEqual(definitions(conflict), conflict)
+        resources = load("module_utils.resources")
+        export = resources.as_resource({"kind": "EXPORT", "name": "batch/*"})
+        self.assertEqual(resources.ref_of(export["kind"], export["spec"]), {"kind": "export", "parts": ["batch", "*"]})
+
     def test_inventory_never_widens(self) -> None:
         path = Path(self.enterContext(tempfile.TemporaryDirectory()), "prod.mesh.yml")
         for line, text in ("lables: [rack=r1]", "did you mean labels?"), ("labels: ['']", "empty entry"):
