@@ -69,8 +69,12 @@ func withUnknownID(v tftypes.Value) tftypes.Value {
 	return tftypes.NewValue(v.Type(), fields)
 }
 
-// renamed returns the identifying attributes that may change.
+// renamed returns the identifying attributes that may change. Specifying the namespace that a resource already has doesn't rename it.
 func (r *kindResource) renamed(prior, planned tftypes.Value) (changed path.Paths) {
+	if was, is := r.objects(prior), r.objects(planned); len(was) == 1 && len(is) == 1 && was[0].sameRef(is[0]) {
+		return nil
+	}
+
 	before, after := fieldsOf(prior), fieldsOf(planned)
 	for _, a := range r.identity() {
 		if !before[a.Name].Equal(after[a.Name]) {

@@ -54,3 +54,30 @@ func TestPlansKeepEquivalentSpellings(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyAnotherNameReplacesAResource(t *testing.T) {
+	t.Parallel()
+
+	type tree = map[string]any
+
+	forms := client.Forms()
+	r := newKindResource(forms[slices.IndexFunc(forms, func(f client.Form) bool { return f.Kind == client.KindService })])
+	of := objectOf(r.attributes).TerraformType(t.Context())
+
+	for _, row := range []struct {
+		prior, next tree
+		replaces    bool
+	}{
+		{tree{"name": "shop/api"}, tree{"name": "api", "namespace": "shop"}, false},
+		{tree{"name": "api"}, tree{"name": "api", "namespace": "default"}, false},
+		{tree{"name": "shop/api"}, tree{"name": "api", "namespace": "web"}, true},
+		{tree{"name": "api"}, tree{"name": "cart"}, true},
+	} {
+		prior, next := check.Must(valueOf(of, row.prior)), check.Must(valueOf(of, row.next))
+		was, is := normalizeBoth(prior, next, r.normalize)
+
+		if got := r.renamed(prior, pair{prior, next, was, is}.keep(true)); (len(got) > 0) != row.replaces {
+			t.Errorf("from %v to %v: replaced because of %v", row.prior, row.next, got)
+		}
+	}
+}
