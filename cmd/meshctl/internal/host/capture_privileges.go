@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"runtime"
 	"slices"
 	"strconv"
@@ -121,14 +122,42 @@ func (c *capturer) installDropIn(ctx context.Context) error {
 		}
 	}
 
-	c.app.Note("restarting the agent with %s, which lets it manage network rules", captureDropIn)
-
 	if err := systemctl(ctx, "daemon-reload"); err != nil {
 		return fmt.Errorf("reload systemd: %w", err)
 	}
 
+	// If either one can't be read, it is empty, and the restart goes ahead.
+	unit, _ := exec.CommandContext(ctx, "systemctl", "show", "--property=CapabilityBoundingSet,AmbientCapabilities,User", agentUnit).Output()
+	systemd, _ := os.ReadFile("/proc/1/status")
+
+	if err := checkGrant(string(unit), string(systemd)); err != nil {
+		return fmt.Errorf("the agent can't get CAP_NET_ADMIN, so it was not restarted: %w", err)
+	}
+
+	c.app.Note("restarting the agent with %s, which lets it manage network rules", captureDropIn)
+
 	if err := systemctl(ctx, "restart", agentUnit); err != nil {
 		return fmt.Errorf("restart the agent: %w", err)
+	}
+
+	return nil
+}
+
+// checkGrant returns an error if a restart wouldn't give the agent CAP_NET_ADMIN. Otherwise, every retry would restart it
+// again. It takes the unit's properties and the text of systemd's /proc/PID/status.
+func checkGrant(unit, systemd string) error {
+	if available, err := strconv.ParseUint(valueAfter(systemd, "CapBnd:"), 16, 64); err == nil && available&(1<<capNetAdmin) == 0 {
+		return errors.New("this host is a container that lacks the capability")
+	}
+
+	grants := func(property string) bool { return strings.Contains(valueAfter(unit, property), "cap_net_admin") }
+	isRoot := slices.Contains([]string{"", "0", "root"}, valueAfter(unit, "User="))
+
+	switch {
+	case unit != "" && !grants("CapabilityBoundingSet="):
+		return fmt.Errorf("a file in %s leaves it out of CapabilityBoundingSet", filepath.Dir(captureDropIn))
+	case !isRoot && !grants("AmbientCapabilities="):
+		return errors.New("its unit doesn't run as root, and AmbientCapabilities doesn't list the capability")
 	}
 
 	return nil

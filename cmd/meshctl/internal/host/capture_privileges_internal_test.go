@@ -1,7 +1,9 @@
 package host
 
 import (
+	"fmt"
 	"os"
+	"strings"
 	"testing"
 
 	"github.com/meshd/meshd/tests/testutil/check"
@@ -41,6 +43,28 @@ func TestOnlyAnUnpreparedUnitIsRestarted(t *testing.T) {
 	} {
 		if got := tt.agent.needsDropIn(); got != tt.want {
 			t.Errorf("%s: got %t", name, got)
+		}
+	}
+}
+
+func TestAgentIsNotRestartedInVain(t *testing.T) {
+	t.Parallel()
+
+	const (
+		machine = "CapBnd:\t000001ffffffffff\n"
+		granted = "CapabilityBoundingSet=cap_chown cap_net_admin cap_net_raw\n"
+	)
+
+	for _, row := range []struct{ unit, systemd, want string }{
+		{granted + "AmbientCapabilities=\nUser=\n", machine, "<nil>"},
+		{granted + "AmbientCapabilities=cap_net_admin\nUser=mesh\n", machine, "<nil>"},
+		{"", "", "<nil>"},
+		{granted + "AmbientCapabilities=\nUser=mesh\n", machine, "doesn't run as root"},
+		{"CapabilityBoundingSet=cap_chown\nUser=\n", machine, "CapabilityBoundingSet"},
+		{granted, "CapBnd:\t00000000a80425fb\n", "container"},
+	} {
+		if got := fmt.Sprint(checkGrant(row.unit, row.systemd)); !strings.Contains(got, row.want) {
+			t.Errorf("%q, %q: got %s, want %s", row.unit, row.systemd, got, row.want)
 		}
 	}
 }
