@@ -27,13 +27,12 @@ attributes:
     support: full
 options:
   name:
-    description: The name of the service.
+    description: The name of the service, as C(api) or C(shop/api).
     type: str
     required: true
   namespace:
-    description: The service's namespace, which must already exist.
+    description: The service's namespace, which must already exist. Defaults to the one in I(name), or to C(default).
     type: str
-    default: default
   ports:
     description:
       - The ports, each with a C(name) and a C(protocol). If there is more than one, one must set C(default=true).
@@ -75,13 +74,15 @@ from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 
-from ansible_collections.meshd.mesh.plugins.module_utils.api import Client
+from ansible_collections.meshd.mesh.plugins.module_utils.api import Client, MeshError
+from ansible_collections.meshd.mesh.plugins.module_utils.patterns import with_namespace
 from ansible_collections.meshd.mesh.plugins.module_utils.resources import (
     CONNECTION_OPTIONS,
     apply,
     check_namespace,
     delete,
     find,
+    is_null,
     predicted_spec,
     ref_of,
     run,
@@ -92,7 +93,10 @@ from ansible_collections.meshd.mesh.plugins.module_utils.resources import (
 def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
     """Write or delete the service."""
     spec = without_empty({name: module.params[name] for name in ("name", "namespace", "ports", "owner")})
-    check_namespace("service", module.params)
+    check_namespace("service", {**spec, "namespace": None} if is_null("namespace") else spec)
+    spec = {"namespace": "default", **with_namespace(spec)}
+    if "/" in spec["name"]:
+        raise MeshError("invalid", f"invalid name {spec['name']}: use NAMESPACE/NAME, or set namespace, but not both")
     ref = ref_of("service", spec)
     service = find(api, ref)
     if module.params["state"] == "absent":
@@ -114,7 +118,7 @@ def main() -> None:
     module = AnsibleModule(
         argument_spec={
             "name": {"type": "str", "required": True},
-            "namespace": {"type": "str", "default": "default"},
+            "namespace": {"type": "str"},
             "ports": {"type": "list", "elements": "dict"},
             "owner": {"type": "str"},
             "state": {"type": "str", "choices": ["present", "absent"], "default": "present"},
