@@ -15,6 +15,11 @@ var (
 	// quotedField matches the string fields in which a number would be misread. It would be the name of a port instead of
 	// its number, and tools that generate JSON from YAML turn the file mode 0660 into 432.
 	quotedField = regexp.MustCompile(`(^|_)(ports?|mode)$`)
+
+	// The claims of GitHub Actions and GitLab that are counters or switches, so that 74 and true can have only one spelling.
+	// Other IDs, such as an AWS account's, can have leading zeros.
+	integerClaim = regexp.MustCompile(`^(job_)?(actor|namespace|project|repository|repository_owner|runner|user)_id$`)
+	booleanClaim = regexp.MustCompile(`^(environment|ref)_protected$`)
 )
 
 // CanonicalJSON rewrites the alternative spellings in a JSON value of the given type, as Load does, and reports whether
@@ -85,6 +90,9 @@ type fieldRules struct {
 	quoted bool
 	// inMap is set for the values of a map, such as labels or claims.
 	inMap bool
+	// claims is set for a join rule's match, and claim is then the name of the current entry.
+	claims bool
+	claim  string
 }
 
 // canonicalize rewrites the scalars under n, which is a value of type t. The Go type decides, so a label that happens to
@@ -101,7 +109,7 @@ func (n *node) canonicalize(t reflect.Type, rules fieldRules) (changed bool) {
 		for _, f := range reflect.VisibleFields(t) {
 			name := fieldName(f)
 			if value := n.get(name); value != nil && name != "" {
-				own := fieldRules{keyword: f.Tag.Get("keyword") == "lower", quoted: quotedField.MatchString(name)}
+				own := fieldRules{keyword: f.Tag.Get("keyword") == "lower", quoted: quotedField.MatchString(name), claims: name == "match"}
 				changed = value.canonicalize(f.Type, own) || changed
 			}
 		}
@@ -109,7 +117,11 @@ func (n *node) canonicalize(t reflect.Type, rules fieldRules) (changed bool) {
 		return false
 	case t.Kind() == reflect.Slice, t.Kind() == reflect.Map:
 		rules.inMap = rules.inMap || t.Kind() == reflect.Map
-		for _, item := range n.items {
+		for i, item := range n.items {
+			if rules.claims && n.kind == nodeObject {
+				rules.claim = n.names[i]
+			}
+
 			changed = item.canonicalize(t.Elem(), rules) || changed
 		}
 	default:
@@ -146,13 +158,12 @@ func (n *node) scalarAs(t reflect.Type, rules fieldRules) (nodeKind, string) {
 // isExactText reports whether n is a number or a boolean that stands for exactly one string. 1.10 and 007 don't, because
 // other tools read them as 1.1 and 7. A keyword such as the TLS version 1.2 is safe, because it must be in a fixed list.
 func (n *node) isExactText(rules fieldRules) bool {
-	if n.respelled || rules.quoted {
+	switch {
+	case n.kind == nodeBool: // outside a map, as in external = true, the user has mistaken the field for a switch
+		return n.verbatim && rules.inMap || booleanClaim.MatchString(rules.claim)
+	case n.kind != nodeNumber || rules.quoted:
 		return false
+	default:
+		return rules.keyword || decimalInteger.MatchString(n.text) && (n.verbatim || integerClaim.MatchString(rules.claim))
 	}
-
-	if n.kind == nodeBool { // elsewhere, as in external = true, the user has mistaken the field for a switch
-		return rules.inMap
-	}
-
-	return n.kind == nodeNumber && (rules.keyword || decimalInteger.MatchString(n.text))
 }

@@ -239,10 +239,12 @@ func (r *hclReader) value(expr hclsyntax.Expression) *node {
 	case *hclsyntax.LiteralValueExpr:
 		n, written := r.literal(e.Val, line), string(e.Range().SliceBytes(r.data))
 		n.text = keepThousands(written, n.text)
-		n.respelled = n.text != written
+		n.verbatim = n.text == written
 		return n
 	case *hclsyntax.ParenthesesExpr:
-		return r.value(e.Expression)
+		n := r.value(e.Expression)
+		n.verbatim = false // the Ansible collection marks the values that it has parsed this way
+		return n
 	case *hclsyntax.TemplateExpr:
 		return r.template(e, line)
 	case *hclsyntax.TupleConsExpr:

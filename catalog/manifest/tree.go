@@ -45,8 +45,9 @@ type node struct {
 	// text is the value of a string, and the JSON text of a number, true or
 	// false.
 	text string
-	// respelled is set if the file wrote a number or boolean in another way than text, such as 0x10 or True.
-	respelled bool
+	// verbatim is set if text is known to be what the user typed, unlike with 0x10 or True. It is never set for JSON, which
+	// programs generate: Ansible sends no as false, and 010 as 8.
+	verbatim bool
 	// items are the elements of an array, or the values of an object in the
 	// order of names.
 	items []*node

@@ -70,7 +70,7 @@ func yamlNode(p *problems, y *yaml.Node, depth int) *node {
 		}
 	case y.Kind == yaml.ScalarNode:
 		yamlScalar(p, y, n)
-		n.respelled = n.text != y.Value
+		n.verbatim = n.text == y.Value
 	default:
 		p.add(y.Line, "", "invalid YAML")
 	}

@@ -20,6 +20,13 @@ func TestManifestsAcceptUnambiguousSpellings(t *testing.T) {
   login = { policies = ["p"] }
 }`
 
+	// This is what Ansible sends, after it has read no as false and 010 as 8.
+	parsedLogin := func(claim string) string {
+		return `{"kind": "join_rule", "name": "ci", "login": {"policies": ["p"]},
+"jwt": {"issuer": "https://gitlab.example.com", "audience": "mesh", "jwks_url": "https://gitlab.example.com/keys"},
+"match": {"project_id": 74, "ref_path": "refs/heads/main", ` + claim + `}}`
+	}
+
 	for _, row := range []struct{ format, text, want string }{
 		{"yaml", "{kind: INTENTION, source: a, destination: b, action: Allow}", `{"source":"a","destination":"b","action":"allow"}`},
 		{"yaml", "{kind: policy, name: p, rules: [{kinds: [Node], name: '*', verbs: [READ]}]}", `"kinds":["node"],"name":"*","verbs":["read"]`},
@@ -28,6 +35,8 @@ func TestManifestsAcceptUnambiguousSpellings(t *testing.T) {
 		{"hcl", `export "batch/*" { to = ["b"] }`, `{"name":"*","to":["b"],"namespace":"batch"}`},
 		{"hcl", `service "shop/api" { namespace = "shop" }`, `{"name":"api","namespace":"shop"}`},
 		{"hcl", login, `{"project_id":"74","ref_path":"refs/heads/main","ref_protected":"true"}`},
+		{"json", parsedLogin(`"ref_protected": true`), `{"project_id":"74","ref_path":"refs/heads/main","ref_protected":"true"}`},
+		{"json", `{"kind": "service_policy", "name": "a", "retry": {"attempts": 2, "on": [503]}}`, `"on":["503"]`},
 
 		// These could mean something else.
 		{"hcl", `service "shop/api" { namespace = "web" }`, "includes a namespace"},
@@ -39,6 +48,11 @@ func TestManifestsAcceptUnambiguousSpellings(t *testing.T) {
 		{"yaml", "{kind: node, name: a, labels: {rack: 007}}", "expected a quoted string"},
 		{"yaml", "{kind: node, name: a, labels: {spot: True}}", "expected a quoted string"},
 		{"json", `{"kind": "node", "name": "a", "labels": {"version": 1.1}}`, "expected a quoted string"},
+		{"json", `{"kind": "node", "name": "a", "labels": {"country": false}}`, "expected a quoted string"},
+		{"json", `{"kind": "node", "name": "a", "labels": {"project_id": 8}}`, "expected a quoted string"},
+		{"json", `{"kind": "node", "name": 8}`, "expected a quoted string"},
+		{"json", parsedLogin(`"environment": false`), "expected a quoted string"},
+		{"json", parsedLogin(`"account_id": 1402433619`), "expected a quoted string"},
 	} {
 		var got string
 		if loaded, err := manifest.Load("a."+row.format, []byte(row.text), export.Kinds()); err != nil {

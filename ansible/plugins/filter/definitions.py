@@ -34,6 +34,7 @@ from collections.abc import Mapping
 from typing import Any, Callable
 
 from ansible.errors import AnsibleFilterError
+
 from ansible_collections.meshd.mesh.plugins.module_utils.patterns import with_namespace
 
 

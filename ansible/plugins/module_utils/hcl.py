@@ -42,6 +42,14 @@ def literal(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False).replace("${", "$${").replace("%{", "%%{")
 
 
+def mark_parsed(text: str) -> str:
+    """Put integers and booleans in parentheses, so that meshd rejects them where it expects a string.
+
+    Ansible reads no as false and 010 as 8, so they may not be the text that the user typed.
+    """
+    return TOKEN.sub(lambda token: f"({token[0]})" if re.fullmatch(r"-?\d+|true|false", token[0]) else token[0], text)
+
+
 def read(path: str) -> str:
     """Return the content of a file, or an empty string if it doesn't exist."""
     try:

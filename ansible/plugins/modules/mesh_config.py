@@ -104,7 +104,13 @@ from typing import Any, NamedTuple
 from ansible.module_utils.basic import AnsibleModule
 
 from ansible_collections.meshd.mesh.plugins.module_utils.config import HEADER, UnsafeChange, check_server, next_text
-from ansible_collections.meshd.mesh.plugins.module_utils.hcl import read, render_services, scan, service_names
+from ansible_collections.meshd.mesh.plugins.module_utils.hcl import (
+    mark_parsed,
+    read,
+    render_services,
+    scan,
+    service_names,
+)
 from ansible_collections.meshd.mesh.plugins.module_utils.patterns import with_namespace
 
 UNITS = {"server": ["meshd-server"], "agent": ["mesh-proxy", "meshd-agent"]}
@@ -135,7 +141,7 @@ def validate(module: AnsibleModule, file: File, command: list[str]) -> None:
         return
     copy = os.path.join(tempfile.mkdtemp(dir=module.tmpdir), os.path.basename(file.path))
     with open(copy, "w", encoding="utf-8") as out:
-        out.write(file.after)
+        out.write(mark_parsed(file.after))
     code, stdout, stderr = module.run_command([*command, copy])
     if code == INVALID:
         module.fail_json(msg=(stdout + stderr).replace(copy, file.path).strip())

@@ -97,6 +97,18 @@ class Modules(unittest.TestCase):
             self.succeeds("resource", state="absent", resources=[{"kind": "service", "name": "cart"}])["changed"]
         )
 
+    def test_qualified_service(self) -> None:
+        self.succeeds("resource", resources=[{"kind": "namespace", "name": "depot"}])
+        self.assertTrue(self.succeeds("service", name="depot/crane", owner="a")["changed"])
+        self.assertFalse(self.succeeds("service", name="crane", namespace="depot", owner="a")["changed"])
+        self.fails("not both", "service", name="depot/crane", namespace="default", state="absent")
+        self.fails("empty namespace", "service", name="crane", namespace=None, state="absent")
+        self.assertTrue(self.succeeds("service", name="depot/crane", state="absent")["changed"])
+
+    def test_parsed_values_are_not_text(self) -> None:
+        for value in False, 8:  # no and 010
+            self.fails("quoted string", "node", name="unquoted", labels={"site": value})
+
     def test_filters_are_never_dropped(self) -> None:
         self.fails("empty entry", "info", kind="nodes", labels=[""])
         self.fails("cannot be filtered", "info", kind="tokens", prefix="ci-")
@@ -263,6 +275,12 @@ class Files(unittest.TestCase):
         )
         services = [{"name": "web", "meta": {"namespace": "x"}}, {"name": "cron", "namespace": "batch", "port": 1}]
         self.assertEqual(self.hcl.service_names(self.hcl.render_services(services)), ["default/web", "batch/cron"])
+
+    def test_parsed_values_are_marked(self) -> None:
+        text = self.hcl.render({"a1": -8, "b": {"c": [False, 0.5, 'x" 8 true', {"7": 7}]}})
+        self.assertEqual(
+            self.hcl.mark_parsed(text), 'a1 = (-8)\nb {\n  c = [(false), 0.5, "x\\" 8 true", {"7": (7)}]\n}\n'
+        )
 
     def test_settings_are_not_lost(self) -> None:
         foreign = 'node_name = "a"\nservers = ["exec=list ${x}"]\ndns {\n  addresses = []\n}\n'
