@@ -17,8 +17,8 @@ import (
 
 // ConsulRecords is one datacenter's catalog as Consul's clients on this host see it. No method blocks.
 type ConsulRecords interface {
-	// Targets returns the usable instances of a service, in a slice that the caller owns.
-	Targets(service catalog.Name, captured bool) ([]consul.Target, error)
+	// Targets returns the usable instances of a service, in a slice that the caller owns. An empty port is the default one.
+	Targets(service catalog.Name, port string, captured bool) ([]consul.Target, error)
 	// Node returns the address of a node, or "".
 	Node(name string) (string, error)
 }
@@ -85,7 +85,7 @@ func (s *Server) consulLookup(q question, labels []string, domain string) answer
 		return empty(absentTTL)
 	case !local && !remote && !q.view.Has(view.Peers()):
 		return unknown("this agent has not received the list of datacenters from the servers")
-	case !ok:
+	case !ok, name.port != "" && name.kind != kindService:
 		return absent(consulForms)
 	case !local && !remote:
 		return absent("unknown datacenter " + consul.Label(name.datacenter) + ": it is neither consul_api.datacenter in agent.hcl, nor a peer mesh that is a datacenter")
@@ -141,7 +141,12 @@ func (s *Server) consulRecords(q question, name consulName, remote bool, domain 
 		zone = datacenter + "." + domain
 	}
 
-	targets, err := records.Targets(consul.Name(name.namespace, name.subject), s.host.Captured())
+	port := name.port
+	if port != "" {
+		port = consul.Label(port) // as at registration
+	}
+
+	targets, err := records.Targets(consul.Name(name.namespace, name.subject), port, s.host.Captured())
 
 	switch {
 	case err == nil:
@@ -171,7 +176,7 @@ func (q question) consulService(targets []consul.Target, tag, zone string) answe
 		return !isHost(t.Host) || tag != "" && !slices.ContainsFunc(t.Tags, func(own string) bool { return strings.EqualFold(own, tag) })
 	})
 	if len(targets) == 0 { // as in Consul, the name doesn't exist
-		a := absent("no healthy instance has this name and tag and an address outside the mesh, or the token for DNS may not read it")
+		a := absent("no healthy instance has this name, tag and port, and an address outside the mesh, or the token for DNS may not read it")
 		a.authority = soa(apex, healthTTL)
 		return a
 	}

@@ -8,7 +8,7 @@ import (
 )
 
 // consulForms is the hint returned for a malformed Consul name.
-const consulForms = "expected [TAG.]SERVICE.service, _SERVICE._TAG.service, SERVICE.virtual or NODE.node, optionally followed by the datacenter"
+const consulForms = "expected [TAG.]SERVICE.service[.PORT.port], _SERVICE._TAG.service, SERVICE.virtual or NODE.node, optionally followed by the datacenter"
 
 // The kinds of lookup that are served.
 const kindService, kindVirtual, kindNode, kindAddr = "service", "virtual", "node", "addr"
@@ -22,7 +22,7 @@ func isConsulKind(label string) bool {
 type consulName struct {
 	kind string
 	// subject is the service, the node or the hexadecimal address. It is empty for a name such as service.consul.
-	subject, tag                           string
+	subject, tag, port                     string
 	datacenter, namespace, partition, peer string
 }
 
@@ -68,6 +68,8 @@ func cutQualifiers(labels []string) (name consulName, rest []string) {
 			field = &name.namespace
 		case "ap":
 			field = &name.partition
+		case "port":
+			field = &name.port
 		case "peer":
 			field = &name.peer
 		}

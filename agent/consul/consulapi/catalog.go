@@ -60,6 +60,7 @@ type catalogRow struct {
 	ServiceWeights                         api.AgentWeights
 	ServiceMeta                            map[string]string
 	ServicePort                            int
+	ServicePorts                           api.ServicePorts `json:",omitempty"`
 	ServiceSocketPath                      string
 	ServiceEnableTagOverride               bool
 	ServiceProxy                           *api.AgentServiceConnectProxyConfig
@@ -76,7 +77,7 @@ func catalogRows(c *call, show serviceView) func(listing) []*catalogRow {
 					ID: n.ID, Node: n.Node, Address: n.Address, Datacenter: n.Datacenter, TaggedAddresses: n.TaggedAddresses, NodeMeta: n.Meta,
 					ServiceKind: s.Kind, ServiceID: s.ID, ServiceName: s.Service, ServiceAddress: s.Address, ServiceTags: s.Tags,
 					ServiceWeights: s.Weights, ServiceMeta: s.Meta, ServicePort: s.Port, ServiceProxy: s.Proxy, ServiceConnect: s.Connect,
-					ServiceTaggedAddresses: s.TaggedAddresses, ServiceSocketPath: s.SocketPath, ServiceEnableTagOverride: s.EnableTagOverride,
+					ServicePorts: s.Ports, ServiceTaggedAddresses: s.TaggedAddresses, ServiceSocketPath: s.SocketPath, ServiceEnableTagOverride: s.EnableTagOverride,
 					Namespace: s.Namespace, CreateIndex: s.CreateIndex, ModifyIndex: s.ModifyIndex,
 				})
 			}

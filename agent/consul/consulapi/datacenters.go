@@ -218,6 +218,6 @@ func (d RemoteDirectory) Node(name string) (string, error) {
 }
 
 // Targets is like Directory.Targets. This host's traffic capture doesn't extend to other datacenters.
-func (d RemoteDirectory) Targets(name catalog.Name, _ bool) ([]consul.Target, error) {
-	return d.mirror.targets(name, false)
+func (d RemoteDirectory) Targets(name catalog.Name, port string, _ bool) ([]consul.Target, error) {
+	return d.mirror.targets(name, port, false)
 }

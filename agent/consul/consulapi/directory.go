@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"math"
 	"net/http"
+	"slices"
 	"sync"
 
 	"github.com/hashicorp/consul/api"
@@ -231,18 +232,18 @@ func (d *Directory) Node(name string) (string, error) {
 	return m.nodeAddress(name), nil
 }
 
-// Targets returns the instances of a service that have an address, and no critical check in health/service. captured has the
-// same meaning as in catalog.Instance.Locate.
-func (d *Directory) Targets(name catalog.Name, captured bool) ([]consul.Target, error) {
+// Targets returns the instances of a service that have an address, and no critical check in health/service. If port isn't
+// empty, it returns those with a port of that name. captured has the same meaning as in catalog.Instance.Locate.
+func (d *Directory) Targets(name catalog.Name, port string, captured bool) ([]consul.Target, error) {
 	m, err := d.mirrorFor(serviceTopic(name))
 	if err != nil {
 		return nil, err
 	}
 
-	return m.targets(name, captured)
+	return m.targets(name, port, captured)
 }
 
-func (m *mirror) targets(name catalog.Name, captured bool) (all []consul.Target, err error) {
+func (m *mirror) targets(name catalog.Name, port string, captured bool) (all []consul.Target, err error) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if m.withheld[name] {
@@ -254,6 +255,13 @@ func (m *mirror) targets(name catalog.Name, captured bool) (all []consul.Target,
 			continue
 		}
 		listed := direct(i, viewer{captured: captured})
+		if port != "" && port != i.port.Name {
+			at := slices.IndexFunc(listed.Ports, func(p api.ServicePort) bool { return p.Name == port })
+			if at < 0 {
+				continue
+			}
+			listed.Port = listed.Ports[at].Port
+		}
 		node, _ := splitAddress(cmp.Or(i.MeshAddress, n.address))
 		t := consul.Target{Tags: i.ListedTags(), Weight: toUint16(listed.Weights.Passing)}
 		if t.Host, t.Port = cmp.Or(listed.Address, node), toUint16(listed.Port); status == api.HealthWarning {

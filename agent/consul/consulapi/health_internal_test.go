@@ -1,10 +1,14 @@
 package consulapi
 
 import (
+	"fmt"
 	"testing"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/catalogpb"
 	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/testutil/check"
 )
 
 func TestWhichChecksCount(t *testing.T) {
@@ -62,8 +66,36 @@ func TestUnpublishedPortsResolveOnlyForRegistrations(t *testing.T) {
 		m.putInstance(id, i, m.index)
 	}
 
-	got, err := m.targets(name, false)
+	got, err := m.targets(name, "", false)
 	if err != nil || len(got) != 1 || got[0].Location != (catalog.Location{Host: "10.0.0.1"}) {
 		t.Errorf("got %+v and %v, want only 10.0.0.1 with port 0", got, err)
+	}
+}
+
+func TestNamedPorts(t *testing.T) {
+	t.Parallel()
+
+	_, m := newLoadedMirror()
+	name := catalog.Name{Namespace: "default", Name: "api"}
+
+	for id, ports := range [][]catalog.InstancePort{{{Name: "http", Port: 80}, {Name: "admin", Port: 90}}, {{Name: "http", Port: 81}}} {
+		spec := catalog.Instance{Service: name.Name, Node: "b", ID: fmt.Sprint(id), MeshAddress: "192.0.2.2:7443", Ports: ports}
+		m.commit([]client.Item{itemOf(spec, withHealth(catalog.HealthPassing))}, &catalogpb.Commit{})
+	}
+
+	for port, want := range map[string]string{"": "[80 81]", "http": "[80 81]", "admin": "[90]", "other": "[]"} {
+		var got []uint16
+		for _, target := range check.Must(m.targets(name, port, false)) {
+			got = append(got, target.Port)
+		}
+
+		if fmt.Sprint(got) != want {
+			t.Errorf("port %q: got %v, want %s", port, got, want)
+		}
+	}
+
+	c := testCall(t.Context(), m.who, "")
+	if rows := catalogRows(c, direct)(m.list(c, serviceTopic(name), "a")); len(rows[0].ServicePorts) != 2 {
+		t.Errorf("the catalog lists the ports %v", rows[0].ServicePorts)
 	}
 }

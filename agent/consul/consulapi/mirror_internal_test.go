@@ -400,7 +400,7 @@ func TestPreviewResolvesLikeTheMirror(t *testing.T) {
 		update.Items = append(update.Items, check.Must(json.Marshal(item)))
 	}
 
-	got := check.Must(fetchPreview(s, lookupServer{update: update}, m.who, serviceTopic(name)).targets(name, false))
+	got := check.Must(fetchPreview(s, lookupServer{update: update}, m.who, serviceTopic(name)).targets(name, "", false))
 	if len(got) != 1 || got[0].Port != 2 || got[0].Node != "b" {
 		t.Errorf("got %+v, want port 2 on b", got)
 	}

@@ -36,7 +36,7 @@ func TestWithheldServiceIsNotAbsent(t *testing.T) {
 
 		for _, service := range []catalog.Name{big, api} {
 			_, httpErr := lookUp(service.Name)
-			_, dnsErr := RemoteDirectory{m}.Targets(service, false)
+			_, dnsErr := RemoteDirectory{m}.Targets(service, "", false)
 
 			want := slices.Contains(withheld, service)
 			if errors.Is(httpErr, errWithheld) != want || errors.Is(dnsErr, errWithheld) != want {
