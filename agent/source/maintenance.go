@@ -2,6 +2,7 @@ package source
 
 import (
 	"cmp"
+	"errors"
 	"log/slog"
 	"maps"
 
@@ -24,24 +25,33 @@ type maintenance struct {
 // another copy of the file neither ends nor restarts it. The maintenance also applies to a registration that replaces
 // the file, as it would in Consul.
 type maintenanceSet struct {
-	record[map[string]maintenance]
+	files     record[map[string]maintenance]
+	workloads record[map[string]workloadMaintenance]
 
 	log *slog.Logger
 }
 
 func newMaintenanceSet(cfg Config) *maintenanceSet {
-	return &maintenanceSet{record[map[string]maintenance]{dir: cfg.Dir, file: maintenanceFile}, cfg.Log}
+	return &maintenanceSet{
+		files:     record[map[string]maintenance]{dir: cfg.Dir, file: maintenanceFile},
+		workloads: record[map[string]workloadMaintenance]{dir: cfg.Dir, file: workloadMaintenanceFile},
+		log:       cfg.Log,
+	}
 }
 
+func (m *maintenanceSet) load() error { return errors.Join(m.files.load(), m.workloads.load()) }
+
+func (m *maintenanceSet) save() error { return errors.Join(m.files.save(), m.workloads.save()) }
+
 func (m *maintenanceSet) get(key string) (current maintenance, known bool) {
-	m.view(func(all map[string]maintenance) { current, known = all[key] })
+	m.files.view(func(all map[string]maintenance) { current, known = all[key] })
 
 	return current, known
 }
 
 // change replaces a service's record with the result of next. It creates no record for the zero value.
 func (m *maintenanceSet) change(key string, next func(current maintenance, known bool) maintenance) {
-	m.update(func(all *map[string]maintenance) bool {
+	m.files.update(func(all *map[string]maintenance) bool {
 		current, known := (*all)[key]
 
 		updated := next(current, known)
@@ -90,9 +100,10 @@ func (m *maintenanceSet) readFile(file *Service) {
 	delete(d.Meta, consul.MetaNodeMaintenance)
 }
 
-// apply drains a file's service, or the registration that replaced it, if it is in maintenance.
+// apply drains a service if it is in maintenance. A file's maintenance also applies to the registration that replaced it.
 func (m *maintenanceSet) apply(s *Service) {
 	if !s.Lasting && s.Registration == nil {
+		m.applyToWorkload(s)
 		return
 	}
 
@@ -131,7 +142,7 @@ func (s *Set) ResetMaintenance(key string) error {
 func (s *Set) EndNodeMaintenance() error {
 	var keys []string
 
-	s.maintenance.view(func(all map[string]maintenance) {
+	s.maintenance.files.view(func(all map[string]maintenance) {
 		for key, current := range all {
 			if current.NodeReason != "" {
 				keys = append(keys, key)

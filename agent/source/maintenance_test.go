@@ -2,6 +2,7 @@ package source_test
 
 import (
 	"testing"
+	"time"
 
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/internal/platform/consul"
@@ -107,6 +108,40 @@ func TestOnlyFilesStartMaintenance(t *testing.T) {
 		container := fileInMaintenance("backup")
 		container.Origin, container.Lasting = "container", false
 		h.engine.has(container)
+		h.want("container")
+	})
+}
+
+func TestWorkloadMaintenanceOutlastsRestarts(t *testing.T) {
+	onHost(t, func(h *host) {
+		container := caller("container", "web", 1, 0)
+		key := source.Key(container.Definition)
+
+		isGoneFor := func(d time.Duration) {
+			h.engine.has()
+			h.want("")
+			time.Sleep(d)
+			h.engine.has(container)
+		}
+
+		h.engine.has(container)
+		h.want("container")
+
+		check.NoError(h.t, h.set.SetWorkloadMaintenance(key, "deploy"))
+		h.want("container drains")
+		h.restart()
+		h.want("container drains")
+
+		for range 2 { // only an uninterrupted absence counts
+			isGoneFor(45 * time.Minute)
+			h.want("container drains")
+		}
+
+		check.NoError(h.t, h.set.SetWorkloadMaintenance(key, ""))
+		h.want("container")
+
+		check.NoError(h.t, h.set.SetWorkloadMaintenance(key, "deploy"))
+		isGoneFor(time.Hour)
 		h.want("container")
 	})
 }

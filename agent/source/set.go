@@ -261,6 +261,7 @@ func (s *Set) merge(origins map[string]string) {
 
 	slices.SortFunc(next.Excluded, func(a, b Service) int { return CompareKeys(&a, &b) })
 	next.setServices(append(admitted.active.all, s.lingering(before, admitted.taken)...), before)
+	s.maintenance.trackWorkloads(next)
 	next.Departed = departed(before, next.Definitions, time.Now())
 
 	// This comes first, so that the record is on disk when the registration call returns. The next merge retries it.

@@ -121,10 +121,7 @@ func buildLocal(s *Server, c *call, h *hosted, r *registration) local {
 	}
 
 	if h.Drain {
-		add(api.HealthCheck{
-			CheckID: api.ServiceMaintPrefix + l.service.ID, Name: maintenanceTitle, Type: maintenanceType,
-			Status: api.HealthCritical, Notes: cmp.Or(r.Maintenance, h.Maintenance),
-		})
+		add(maintenanceCheck(l.service.ID, cmp.Or(r.Maintenance, h.Maintenance)))
 	}
 
 	return l

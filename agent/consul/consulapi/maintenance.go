@@ -6,12 +6,15 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
+	"strings"
 
 	"github.com/hashicorp/consul/api"
 
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/internal/platform/nomad"
 )
 
 // The names and the type of the checks that represent maintenance mode in Consul.
@@ -41,21 +44,11 @@ func (s *Server) maintenance(c *call) (any, error) {
 		return nil, err
 	}
 
-	id := c.PathValue("id")
+	id := maintainedID(s, c, c.PathValue("id"))
 	services := s.host.Services()
 
-	if file, ok := findFileService(s, c, id); ok {
-		if err := c.who.owns(file.ref); err != nil {
-			return nil, err
-		}
-
-		if reason == "" {
-			err = services.EndMaintenance(file.key)
-		} else {
-			err = services.StartMaintenance(file.key, fmt.Sprintf("%.1000s", reason))
-		}
-
-		return nil, errors.Join(err, awaitMaintenance(c.Context(), services, file.key, reason != ""))
+	if l, ok := findUnregistered(s, c, id); ok {
+		return nil, maintainUnregistered(c, services, l, fmt.Sprintf("%.1000s", reason))
 	}
 
 	var key string
@@ -69,19 +62,63 @@ func (s *Server) maintenance(c *call) (any, error) {
 	return nil, errors.Join(services.EndMaintenance(key), awaitMaintenance(c.Context(), services, key, false))
 }
 
-// findFileService returns the instance with a Consul ID, if the caller can read it and a service file defines it.
-func findFileService(s *Server, c *call, id string) (local, bool) {
-	if _, registered := s.registered()[registrationKey(c.namespace(), id)]; registered {
+// maintainedID returns the ID of the service that a sidecar belongs to, because the mesh has one instance for both. It
+// returns any other ID unchanged.
+func maintainedID(s *Server, c *call, id string) string {
+	parent, hasSuffix := strings.CutSuffix(id, nomad.SidecarSuffix)
+	isInstance := func(l local) bool { return l.key != "" }
+
+	if !hasSuffix || slices.ContainsFunc(localsWithID(s, c, id), isInstance) {
+		return id
+	}
+
+	if r := s.registered()[registrationKey(c.namespace(), parent)]; r != nil && r.Sidecar || s.host.Nomad.has(id) {
+		return parent
+	}
+
+	return id
+}
+
+// findUnregistered returns the instance with a Consul ID, if the caller can read it and no registration defines it.
+func findUnregistered(s *Server, c *call, id string) (local, bool) {
+	found := localsWithID(s, c, id)
+	if len(found) == 0 || s.registered()[registrationKey(c.namespace(), id)] != nil {
 		return local{}, false
 	}
 
-	for _, l := range localsWithID(s, c, id) {
-		if service, _ := s.host.Services().Snapshot().Service(l.key); service.Lasting {
-			return l, true
-		}
+	return found[0], true
+}
+
+// maintainUnregistered starts the maintenance of an instance from a file, a container, a job or a bridge. An empty reason ends it.
+func maintainUnregistered(c *call, services *source.Set, l local, reason string) error {
+	service, exists := services.Snapshot().WithExcluded().Service(l.key)
+	if err := c.who.ownsFor(l.ref, cmp.Or(service.Tenancy.Namespace, l.ref.Namespace)); err != nil {
+		return err
 	}
 
-	return local{}, false
+	var err error
+
+	switch {
+	case !exists || service.Origin != l.origin:
+		return fail(http.StatusServiceUnavailable, "%q is not in the mesh, so it has no maintenance mode: run meshctl check --local", l.service.ID)
+	case service.Registration != nil: // it is being removed
+		return unknownService(l.service.ID)
+	case !service.Lasting:
+		err = services.SetWorkloadMaintenance(l.key, reason)
+	case reason == "":
+		err = services.EndMaintenance(l.key)
+	default:
+		err = services.StartMaintenance(l.key, reason)
+	}
+
+	return errors.Join(err, awaitMaintenance(c.Context(), services, l.key, reason != ""))
+}
+
+// maintenanceCheck returns the check that represents a service's maintenance mode.
+func maintenanceCheck(serviceID, reason string) api.HealthCheck {
+	return api.HealthCheck{
+		CheckID: api.ServiceMaintPrefix + serviceID, Name: maintenanceTitle, Type: maintenanceType, Status: api.HealthCritical, Notes: reason,
+	}
 }
 
 // awaitMaintenance waits until the agent has applied a change, or the instance is gone.
@@ -92,7 +129,7 @@ func awaitMaintenance(ctx context.Context, services *source.Set, key string, ena
 	for {
 		changed := services.Changed()
 
-		service, exists := services.Snapshot().Service(key)
+		service, exists := services.Snapshot().WithExcluded().Service(key)
 		if !exists || (service.Maintenance != "" && !service.OnlyNodeMaintenance) == enabled {
 			return nil
 		}

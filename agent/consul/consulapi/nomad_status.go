@@ -132,9 +132,12 @@ func (n *Nomad) locals(r nomadRegistration) (all []local) {
 		if i > 0 {
 			l.checks = append(l.checks, report("service:"+echo.ID, "Connect Sidecar Listening", served))
 		} else {
-			l.key, l.names = r.Key, names
+			l.key, l.origin, l.names = r.Key, r.Origin, names
 			for _, own := range r.Checks {
 				l.checks = append(l.checks, report(own.ID, own.Name, cmp.Or(results[names[own.ID]], served)))
+			}
+			if instance.Maintenance != "" {
+				l.checks = append(l.checks, new(maintenanceCheck(echo.ID, instance.Maintenance)))
 			}
 		}
 		all = append(all, l)

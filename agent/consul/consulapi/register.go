@@ -182,7 +182,7 @@ func withoutAlias(ports []catalog.InstancePort) []catalog.InstancePort {
 func (s *Server) editOwn(c *call, id string, change func(*registration)) error {
 	return s.edit(c.Context(), registrationKey(c.namespace(), id), func(r *registration) error {
 		if r.ID == "" && len(localsWithID(s, c, id)) > 0 {
-			return fail(http.StatusBadRequest, "%q was not registered through this API: change its file, container or job, or use meshctl drain NODE", id)
+			return fail(http.StatusBadRequest, "%q was not registered through this API: change its file, container or job, or use consul maint to drain it", id)
 		}
 		if r.ID == "" || !c.who.may(catalog.VerbRead, client.KindInstance, r.Definition.Ref()) {
 			return unknownService(id)
