@@ -155,7 +155,9 @@ func hiddenTarget(err error) error {
 // known rejects a query about nonexistent services, and suggests similar names that the caller may see.
 func known(c *call, q *explain.Question) error {
 	for _, name := range q.Services() {
-		if explain.Exists(q.State, name) {
+		// A destination's owner can ask about any source, and must not learn from that which services other teams have.
+		hidden := name != q.Destination && !c.may(acl.Read, acl.Service, resource.ServiceScope(name))
+		if hidden || explain.Exists(q.State, name) {
 			continue
 		}
 		var have []string

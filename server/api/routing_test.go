@@ -169,6 +169,32 @@ func TestExplainKeepsOthersIntentions(t *testing.T) {
 	}
 }
 
+func TestExplainDoesNotRevealWhetherASourceExists(t *testing.T) {
+	t.Parallel()
+
+	w := newWorld(t).found(t)
+	for _, name := range []string{"api", "idle", "busy"} {
+		w.do(t, "PUT", "/v1/services/default/"+name, `{"name":"`+name+`","ports":[{"name":"http"}]}`, http.StatusOK, nil)
+	}
+
+	busy := catalog.Instance{Service: "busy", Node: "vm-b", ID: "busy"}
+	w.update(t, func(tx *state.Tx) error { return state.Instances.Put(tx, busy.Key(), busy) })
+	w.policy(t, "api", rule("intention", "default", "api", "read"))
+	token := w.grant(t, "api", "api")
+
+	explain := func(source string) string {
+		got := w.as(t, token, "POST", "/v1/explain", `{"source":"`+source+`","destination":"api"}`, http.StatusOK, nil)
+		return strings.ReplaceAll(got, source, "SOURCE")
+	}
+
+	want := explain("missing")
+	for _, source := range []string{"idle", "busy"} {
+		if got := explain(source); got != want {
+			t.Errorf("got %s\nfor %s, but for a missing service\n%s", got, source, want)
+		}
+	}
+}
+
 // The call to an authorizer is routed and decided like any other.
 func TestExplainFollowsTheCallToAnAuthorizer(t *testing.T) {
 	t.Parallel()

@@ -291,7 +291,7 @@ func (e *explanation) addVerdict(q *Question) {
 func (e *explanation) addSource() {
 	n, ok := e.caller()
 	switch {
-	case !ok:
+	case !ok || !e.mayInspect(n):
 		e.fact(client.FactOK, "identity %s", e.Source)
 	case ServiceStatus(e.State, n).Instances > 0:
 		e.fact(client.FactOK, "service %s is running, identity %s", n.Short(), e.Source)
