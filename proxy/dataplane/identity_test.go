@@ -77,9 +77,9 @@ func TestMeshPortTakesOnlyProvenIdentities(t *testing.T) {
 		if _, err := io.WriteString(c, "GET / HTTP/1.1\r\nHost: api\r\n\r\n"); err != nil {
 			t.Fatal(err)
 		}
-		got, _ := io.ReadAll(c)
-		if bytes.Contains(got, []byte("HTTP")) {
-			t.Errorf("it got %q", got)
+		got, err := io.ReadAll(c)
+		if bytes.Contains(got, []byte("HTTP")) || err == nil {
+			t.Errorf("got %q and the error %v, want a reset", got, err)
 		}
 		check.Eventually(t, "it is counted", func() bool { return m.b.metric("mesh_handshake_errors_total", "reason", "plaintext") == 1 })
 	})

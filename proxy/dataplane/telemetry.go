@@ -105,6 +105,12 @@ func (t *telemetry) refuseHandshake(ctx context.Context, nc *sock.Conn, accepted
 	t.log.LogAttrs(ctx, slog.LevelDebug, "handshake failed", slog.String("peer", nc.RemoteAddr().String()),
 		slog.String("reason", string(reason)), slog.Any("error", err))
 	t.handshakeFailed(nc.RemoteAddr(), time.Since(accepted), reason, err, serverName)
+
+	if reason == ReasonPlaintext { // the handshake has read the client's data, so a close would look like a delivery
+		sock.Reset(nc)
+		return
+	}
+
 	_ = nc.Close()
 }
 
