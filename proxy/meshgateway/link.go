@@ -118,7 +118,9 @@ func (l *link) alive(roundTrip time.Duration) bool {
 	if l.dialer == nil {
 		return true
 	}
-	if l.dialer.heard = l.heard; l.linkPool().spare > l.linkPool().wanted {
+
+	l.dialer.heard, l.dialer.pause = l.heard, 0
+	if l.linkPool().spare > l.linkPool().wanted {
 		l.uncount()
 	}
 	return l.counted
