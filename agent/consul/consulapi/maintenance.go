@@ -100,7 +100,7 @@ func maintainUnregistered(c *call, services *source.Set, l local, reason string)
 
 	switch {
 	case !exists || service.Origin != l.origin:
-		return fail(http.StatusServiceUnavailable, "%q is not in the mesh, so it has no maintenance mode: run meshctl check --local", l.service.ID)
+		return fail(http.StatusServiceUnavailable, "%q has no instance in the mesh yet, so it has no maintenance mode: try again once it has one", l.service.ID)
 	case service.Registration != nil: // it is being removed
 		return unknownService(l.service.ID)
 	case !service.Lasting:
