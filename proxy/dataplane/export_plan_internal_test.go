@@ -31,7 +31,7 @@ func (sp *SnapshotPrinter) Describe(p *Plane) []string {
 
 	for _, name := range slices.Sorted(maps.Keys(s.clusters)) {
 		cluster := s.clusters[name]
-		spec, _ := json.Marshal(cluster.spec) //nolint:errchkjson // it was decoded from JSON
+		spec, _ := json.Marshal(cluster.spec) // it was decoded from JSON
 		sp.add(name, string(spec), s.denies(name), cluster.breaker.allowance, sp.id(cluster.breaker.load), len(cluster.balancers))
 	}
 
