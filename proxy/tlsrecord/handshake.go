@@ -132,7 +132,10 @@ func (c *readAheadConn) Read(p []byte) (int, error) {
 
 // Write implements [net.Conn].
 func (c *readAheadConn) Write(p []byte) (int, error) {
-	c.stopped = c.onlyHello
+	if c.onlyHello { // otherwise, crypto/tls may keep the connection, and then reads and writes concurrently
+		c.stopped = true
+	}
+
 	return c.Transport.Write(p)
 }
 
