@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"net"
 	"net/netip"
 	"syscall"
 	"testing"
@@ -52,15 +51,27 @@ func probe(address netip.AddrPort) error {
 	// A child that forks now would keep copies of these sockets bound until it execs.
 	syscall.ForkLock.RLock()
 	defer syscall.ForkLock.RUnlock()
-	tcp, err := net.ListenTCP("tcp4", net.TCPAddrFromAddrPort(address))
+
+	return errors.Join(tryBind(syscall.SOCK_STREAM, address), tryBind(syscall.SOCK_DGRAM, address))
+}
+
+// tryBind binds a socket and closes it. The socket can briefly outlive that, because the Go runtime forks once without
+// ForkLock to detect pidfd support. So it doesn't listen, which lets the port's user bind next to it.
+func tryBind(socketType int, address netip.AddrPort) error {
+	fd, err := syscall.Socket(syscall.AF_INET, socketType|syscall.SOCK_CLOEXEC, 0)
 	if err != nil {
 		return err
 	}
-	udp, err := net.ListenUDP("udp4", net.UDPAddrFromAddrPort(address))
-	if err != nil {
-		return errors.Join(err, tcp.Close())
+
+	if socketType == syscall.SOCK_STREAM {
+		err = syscall.SetsockoptInt(fd, syscall.SOL_SOCKET, syscall.SO_REUSEADDR, 1)
 	}
-	return errors.Join(tcp.Close(), udp.Close())
+
+	if err == nil {
+		err = syscall.Bind(fd, &syscall.SockaddrInet4{Addr: address.Addr().As4(), Port: int(address.Port())})
+	}
+
+	return errors.Join(err, syscall.Close(fd))
 }
 
 // Address is [Find] for tests. It returns "127.0.0.1:PORT".
