@@ -5,6 +5,7 @@ package sdk_test
 import (
 	"fmt"
 	"go/types"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -102,12 +103,15 @@ func loadSDK(t *testing.T, dir string) *apidiff.Module {
 	return sdk
 }
 
+// keywordTag matches the tag that only widens what a manifest accepts, and doesn't affect encoding.
+var keywordTag = regexp.MustCompile(` keyword:"\w+"`)
+
 // changedTags describes the fields whose struct tag has changed, which apidiff doesn't report.
 func changedTags(released, current *apidiff.Module) (changes []string) {
 	tags := fieldTags(current)
 
 	for field, before := range fieldTags(released) {
-		if after, exists := tags[field]; exists && after != before {
+		if after, exists := tags[field]; exists && keywordTag.ReplaceAllString(after, "") != keywordTag.ReplaceAllString(before, "") {
 			changes = append(changes, fmt.Sprintf("%s: tag changed from `%s` to `%s`", field, before, after))
 		}
 	}
