@@ -226,7 +226,7 @@ func TestContenderFails(t *testing.T) {
 	}
 	left(t, dir)
 	text, _ := os.ReadFile(page)
-	for _, want := range []string{"- failed: bulk, base: start base: ", "- Envoy is missing: ", "| system calls | ÷ control |\n", "| bulk transfer | "} {
+	for _, want := range []string{"- failed: bulk, base: start base: ", "- Envoy is missing: ", "| traffic | mesh-proxy |\n", "| bulk transfer | "} {
 		if !bytes.Contains(text, []byte(want)) {
 			t.Errorf("the page has no %q:\n%s\n%s", want, text, out)
 		}
