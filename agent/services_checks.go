@@ -17,7 +17,7 @@ import (
 // checkUpdater runs the checks of the host's instances and watches their ports. It is not safe for concurrent use.
 type checkUpdater struct {
 	checks *check.Group
-	// services and nodeChecks are those of the last update.
+	// services and nodeChecks come from the last update.
 	services   []source.Service
 	nodeChecks []catalog.Check
 }

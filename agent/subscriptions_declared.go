@@ -13,7 +13,7 @@ import (
 
 // declaredTopics are the topics that the instances' definitions and service policies need. The zero value is ready to use.
 type declaredTopics struct {
-	// services and seen are those of the last update.
+	// services and seen come from the last update.
 	services []source.Service
 	seen     *view.Snapshot
 

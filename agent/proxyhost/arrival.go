@@ -149,7 +149,7 @@ func (m *Manager) TakeAnnounced() map[string]bool {
 	return changed
 }
 
-// AnnouncedPorts returns a service with the ports and the role to register, which are those of the last plan.
+// AnnouncedPorts returns a service with the ports and the role to register, which come from the last plan.
 func (m *Manager) AnnouncedPorts(s source.Service) source.Service {
 	d := &s.Definition
 

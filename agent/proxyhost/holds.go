@@ -95,7 +95,7 @@ func (p *planner) holdBack(services *source.Snapshot) map[string]bool {
 	return held
 }
 
-// updateHolds starts the holds of an instance's new listeners, and ends those of the ones that are ready.
+// updateHolds starts the holds of an instance's new listeners, and ends the holds of ready listeners.
 func (p *planner) updateHolds(s *source.Service, repointed map[string]bool, now time.Time) {
 	hold := func(name string, ready bool) {
 		h := p.holds.listeners[name]

@@ -53,7 +53,7 @@ type sockets struct {
 	open   map[string]*os.File
 	status map[string]ListenerStatus // includes sockets that can't be opened
 	local  map[string]string         // listener names by proxy.Listener.LocalSocket
-	// listeners are those of the last update, and missing are the ones that have no socket.
+	// listeners come from the last update, and missing are the ones that have no socket.
 	listeners []proxy.Listener
 	missing   map[string]proxy.Listener
 	// networks returns the plan's networks, by name.

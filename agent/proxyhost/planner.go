@@ -61,7 +61,7 @@ type planner struct {
 	fed    *proxy.Config // the part of config that was sent to the proxy
 	// origin and fedOrigin identify the content that config and fed were built from.
 	origin, fedOrigin feed.Origin
-	// services are those of the last full round. unannounced has the instances whose announcement may be out of date, as of announcedView.
+	// services come from the last full round. unannounced has the instances whose announcement may be out of date, as of announcedView.
 	services      []source.Service
 	unannounced   map[string]bool
 	announcedView *view.Snapshot

@@ -30,7 +30,7 @@ func (d Dir) Journal(file, entries string) *Journal {
 	return &Journal{dir: d, file: file, entries: entries}
 }
 
-// Read returns the file's data and the entries that follow it. Its errors are those of Dir.Read.
+// Read returns the file's data and the entries that follow it. It returns the same errors as Dir.Read.
 //
 // rest has the entries from the first one that fails its checksum. Either they are damaged, or a crash has left them incomplete, or
 // they preceded the file's current version.

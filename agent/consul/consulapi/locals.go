@@ -61,7 +61,7 @@ func localsForCheck(s *Server, c *call, id string) []local {
 	return buildLocals(s, c, found, connectIDs)
 }
 
-// buildLocals returns those of the instances and of Nomad's Connect services that the caller may read.
+// buildLocals returns the instances and the Nomad Connect services that the caller may read.
 func buildLocals(s *Server, c *call, instances []*hosted, connectIDs []string) (all []local) {
 	registered, namespace := s.registered(), c.namespace()
 

@@ -15,7 +15,7 @@ import (
 // A topic is the part of the catalog that a query depends on. The zero value is the whole catalog.
 type topic struct {
 	kind topicKind
-	// name is that of a service. For a node or a health state, only Name is set.
+	// name is a service's name. For a node or a health state, only Name is set.
 	name catalog.Name
 }
 
