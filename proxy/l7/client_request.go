@@ -365,7 +365,9 @@ func (r *clientRequest) safeToRetry(err error) bool { return r.closedOnReuse(err
 // closedOnReuse reports whether err means that the server closed a reused connection before the first response byte.
 func (r *clientRequest) closedOnReuse(err error) bool {
 	_, refused := errors.AsType[*http1.Error](err)
-	return r.reused && r.body.buf.W == 0 && r.cancelReason() == None && !refused && !errors.Is(err, os.ErrDeadlineExceeded)
+	gaveUp := r.cancelReason() != None || errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, errClientGone)
+
+	return r.reused && r.body.buf.W == 0 && !refused && !gaveUp
 }
 
 // readHead reads one head into r.head.
