@@ -156,7 +156,7 @@ func (r *request) free() {
 	if r.public != nil && r.public.edge.Site != nil {
 		r.public.edge.End()
 	}
-	r.subject, r.conn, r.slashes = subject{}, nil, 0
+	r.subject, r.conn, r.ex, r.slashes = subject{}, nil, nil, 0
 	r.progress, r.scratch, r.refused, r.cut, r.canceled = progress{}, r.scratch[:0], false, false, l7.None
 	r.routing.reset()
 	if r.passed.Load() {
@@ -301,7 +301,6 @@ func (r *request) Close() {
 	r.response.Close()
 	r.slots.releaseCluster()
 	r.end()
-	r.ex = nil
 }
 
 // headers holds a request's fields as rules see them: as received, even after they were modified for the application, because a
