@@ -141,9 +141,10 @@ func (r *rig) denials() {
 		r.t.Errorf("callers that the destination denies opened %d connections to the application", opened)
 	}
 
-	r.Meshctl("intention", "allow", "web", "api", "--replace")
+	// The server's kernel now retransmits the deny to the caller's host, so a successful call wouldn't prove that it has the allow.
 	r.caller.Run("nft", "delete table ip isolate")
-	r.await(r.as(allowedUser), r.at(tcpPort), served)
+	r.MeshctlWait("intention", "allow", "web", "api", "--replace")
+	r.expect(r.as(allowedUser), r.at(tcpPort), served)
 }
 
 // TestDenialsAreNotErrors checks that a session that the destination's proxy denies doesn't count against the service.
