@@ -21,7 +21,7 @@ const (
 
 // LoadStates returns the health check results saved by the previous process.
 func LoadStates(dir statedir.Dir, log *slog.Logger) map[string][]State {
-	data, entries, _, err := dir.Journal(statesFile, journalFile).Read()
+	data, entries, err := dir.Journal(statesFile, journalFile).Read(log)
 
 	earlier := map[string][]State{}
 	for _, entry := range append([][]byte{data}, entries...) {

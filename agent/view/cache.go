@@ -47,7 +47,7 @@ func (v *View) Load() error {
 	if v.cfg.Dir == (statedir.Dir{}) {
 		return nil
 	}
-	all, err := v.journal.read()
+	all, err := v.journal.read(v.cfg.Log)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}

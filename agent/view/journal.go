@@ -3,6 +3,7 @@ package view
 import (
 	"encoding/json"
 	"fmt"
+	"log/slog"
 	"time"
 
 	"github.com/meshd/meshd/agent/statedir"
@@ -66,9 +67,9 @@ func (j *journal) add(s *Snapshot, alive time.Time) bool {
 	return true
 }
 
-// read returns the content of cacheFile, followed by the journal's entries.
-func (j *journal) read() ([]cache, error) {
-	data, entries, rest, err := j.Read()
+// read returns the content of cacheFile, followed by the journal's entries. A damaged entry is an error, because it may hide a deny.
+func (j *journal) read(log *slog.Logger) ([]cache, error) {
+	data, entries, err := j.Read(log)
 	if err != nil {
 		return nil, err
 	}
@@ -82,14 +83,6 @@ func (j *journal) read() ([]cache, error) {
 
 		if all[i].Format != cacheFormat {
 			return nil, fmt.Errorf("%w: unsupported format %d, expected %d", errUnusableCache, all[i].Format, cacheFormat)
-		}
-	}
-
-	// A crash leaves only an incomplete entry or outdated ones. Anything else is damage, which may hide a deny.
-	for _, entry := range rest {
-		var lost cache
-		if json.Unmarshal(entry, &lost) == nil && lost.Position.After(all[len(entries)].Position) {
-			return nil, fmt.Errorf("%s: %w", journalFile, statedir.ErrCorrupt)
 		}
 	}
 

@@ -208,15 +208,19 @@ func TestChangeIsSavedBeforeItIsConfirmed(t *testing.T) {
 func TestDamagedJournalDiscardsTheCache(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		v := newSavingView(t)
+		v.change(plainTopic, "status/a/x", "1")
 		v.change(accessTopic, "rule", "allow")
 		v.change(accessTopic, "rule", "deny")
-		v.change(plainTopic, "status/a/x", "1")
 
-		lines := bytes.SplitAfter(v.file(journalFile), []byte("\n"))
-		clear(lines[1][70:80])
-		check.NoError(t, os.WriteFile(v.cfg.Dir.Path(journalFile), bytes.Join(lines, nil), 0o600))
+		intact := v.file(journalFile)
 
-		v.expectAfterCrash(accessTopic, "rule", "")
+		for number := 1; number <= 3; number++ {
+			lines := bytes.SplitAfter(slices.Clone(intact), []byte("\n"))
+			clear(lines[number][70:80])
+			check.NoError(t, os.WriteFile(v.cfg.Dir.Path(journalFile), bytes.Join(lines, nil), 0o600))
+
+			v.expectAfterCrash(accessTopic, "rule", "")
+		}
 	})
 }
 

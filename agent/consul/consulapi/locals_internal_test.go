@@ -1,6 +1,7 @@
 package consulapi
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -11,6 +12,7 @@ import (
 	"path/filepath"
 	"reflect"
 	"slices"
+	"strings"
 	"testing"
 
 	healthcheck "github.com/meshd/meshd/agent/check"
@@ -149,7 +151,7 @@ func TestHostIndexAgreesWithAScan(t *testing.T) {
 		web := catalog.Name{Namespace: "default", Name: "web"}
 		compare("web", localsNamed(h.Server, c, web), func(l local) bool { return cmp.Or(l.listedRef, l.ref) == web })
 
-		if loaded := check.Must(newSavedRegistrations(h.host.Dir).load()); encode(loaded) != encode(registered) {
+		if loaded := check.Must(newSavedRegistrations(h.host.Dir).load(h.host.Log)); encode(loaded) != encode(registered) {
 			t.Fatalf("step %d: loaded %s, want %s", step, encode(loaded), encode(registered))
 		}
 	}
@@ -192,5 +194,30 @@ func TestOneRegistrationTouchesNoOthers(t *testing.T) {
 
 	if string(check.Must(h.host.Dir.Read(registrationsFile))) != encode(all) {
 		t.Error("the file that release 0.7.0 reads still lacks a registration")
+	}
+}
+
+func TestDamagedJournalLosesOnlyOneChange(t *testing.T) {
+	t.Parallel()
+
+	h, all := newTestHost(t), registrations{}
+
+	for _, id := range []string{"in-file", "damaged", "later"} {
+		r := ttlRegistration("api", id, "service:"+id)
+		all = all.clone()
+		all.put(r.key(), r)
+		check.NoError(t, h.store(all))
+	}
+
+	path := h.host.Dir.Path(registrationsJournal)
+	check.NoError(t, os.WriteFile(path, bytes.Replace(check.Must(os.ReadFile(path)), []byte("damaged"), []byte("damagex"), 1), 0o600))
+
+	var log bytes.Buffer
+
+	loaded := check.Must(newSavedRegistrations(h.host.Dir).load(slog.New(slog.NewTextHandler(&log, nil))))
+	delete(all, "default/damaged")
+
+	if encode(loaded) != encode(all) || !strings.Contains(log.String(), "level=ERROR") {
+		t.Errorf("loaded %s, and logged %q", encode(loaded), &log)
 	}
 }

@@ -148,7 +148,7 @@ func (r *registration) removeCheck(id string) {
 func (s *Server) Load() {
 	_ = s.host.Dir.Remove("consul-names.json") // an obsolete cache, which is harmless if it stays
 
-	saved, err := s.disk.load()
+	saved, err := s.disk.load(s.host.Log)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		s.host.Log.Error("ignoring the saved Consul API registrations; applications must register again", slog.Any("error", err))
 	}

@@ -3,6 +3,7 @@ package consulapi
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"log/slog"
 	"sync"
@@ -19,8 +20,6 @@ const (
 
 // savedRegistrations keeps the registrations on disk. It is safe for concurrent use.
 type savedRegistrations struct {
-	dir statedir.Dir
-
 	mu      sync.Mutex
 	journal *statedir.Journal
 	saved   registrations
@@ -29,16 +28,20 @@ type savedRegistrations struct {
 }
 
 func newSavedRegistrations(dir statedir.Dir) *savedRegistrations {
-	return &savedRegistrations{dir: dir, journal: dir.Journal(registrationsFile, registrationsJournal)}
+	return &savedRegistrations{journal: dir.Journal(registrationsFile, registrationsJournal)}
 }
 
-// load returns the previous process's registrations. It ignores an incomplete entry, whose client never got a response.
-func (s *savedRegistrations) load() (registrations, error) {
+// load returns the previous process's registrations. Each entry has whole registrations, so a damaged one doesn't affect the others.
+func (s *savedRegistrations) load(log *slog.Logger) (registrations, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	data, entries, _, err := s.journal.Read()
-	if err != nil {
+	data, entries, err := s.journal.Read(log)
+
+	damaged := errors.Is(err, statedir.ErrDamagedJournal)
+	if damaged {
+		log.Error("some recent changes to the Consul API registrations are lost; applications must repeat them", slog.Any("error", err))
+	} else if err != nil {
 		return nil, err
 	}
 
@@ -55,7 +58,7 @@ func (s *savedRegistrations) load() (registrations, error) {
 		}
 	}
 
-	s.saved, s.inJournal = all, len(entries) > 0
+	s.saved, s.inJournal = all, damaged || len(entries) > 0
 
 	return all, nil
 }
@@ -123,6 +126,5 @@ func (s *savedRegistrations) rewrite(all registrations) error {
 
 	s.saved, s.inJournal = all, false
 
-	// If the file has the same content as before, a crash must not bring the old journal back.
-	return statedir.Sync(s.dir.Path(""))
+	return nil
 }
