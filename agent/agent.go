@@ -16,6 +16,7 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -208,6 +209,7 @@ type host struct {
 	clone      *cloneVerdict
 	view       *view.View
 	topics     *subscriptions
+	registrar  atomic.Pointer[registrar] // nil until the host has joined
 	syncer     *registry.Syncer
 	reregister changes.Signal // something that is part of every registration has changed
 	leaving    sync.Mutex     // one leave at a time

@@ -61,6 +61,7 @@ func (h *host) consulSources() (all []source.Source) {
 			Nomad: h.sidecars, NomadConfig: h.cfg.Nomad, Captured: func() bool { return h.capture.Active() }, Reregister: h.reregister.Announce,
 			Probes: func() consulapi.Probes { return h.outage },
 			Synced: func() <-chan struct{} { return h.syncer.Changed() },
+			Flush:  h.flushRegistrations,
 			Bound:  func() { h.reportBound() },
 		})
 		api.Load()

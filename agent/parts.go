@@ -73,12 +73,13 @@ func (h *host) parts(feed, local net.Listener) []part {
 func (h *host) joinedParts() []part {
 	// This must precede the first plan, or an already running proxy would lose the keys that haven't been requested yet.
 	h.identity.Want(h.services.Definitions())
+	h.registrar.Store(newRegistrar(h))
 	all := []part{
 		h.view.Run,
 		h.identity.Run,
 		h.syncer.Run,
 		h.outage.Run,
-		newRegistrar(h).run,
+		h.registrar.Load().run,
 		changes.Follow(updateTopics(h), h.services.Changed, h.view.SettingsChanged, h.view.DirectoryChanged, h.topics.uses.Changed,
 			h.topics.changed.Next, h.capture.Changed, h.transparent.Changed, h.stages.Changed, h.reregister.Next),
 		changes.Follow(watchPlannedHealth(h), h.checks.Changed),

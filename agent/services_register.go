@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"maps"
 	"slices"
+	"sync"
 
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/consul/consulapi"
@@ -16,12 +17,14 @@ import (
 )
 
 // registrar derives the registrations and the certificates that the host's instances need from the servers. It encodes only the
-// instances that a change concerns. It is not safe for concurrent use.
+// instances that a change concerns. It is safe for concurrent use.
 type registrar struct {
 	host   *host
 	syncer interface {
 		Update(registrations map[string]*meshpb.Registration, crashes ...source.Crash)
 	}
+
+	mu     sync.Mutex // held during update
 	health *check.Follower
 	// hostWide are closed once something that is part of every registration has changed.
 	hostWide []<-chan struct{}
@@ -45,7 +48,19 @@ func (r *registrar) run(ctx context.Context) error {
 	)(ctx)
 }
 
+// flushRegistrations waits until the servers have responded to every earlier change of the host's instances and checks.
+func (h *host) flushRegistrations(ctx context.Context) error {
+	if r := h.registrar.Load(); r != nil {
+		r.update(context.WithoutCancel(ctx)) // its results outlive the caller
+	}
+
+	return h.syncer.Flush(ctx)
+}
+
 func (r *registrar) update(ctx context.Context) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
 	h := r.host
 	all := r.hostChanged()
 	before, active := r.registered, h.services.Snapshot()

@@ -124,6 +124,7 @@ type Syncer struct {
 	registrations map[string]*meshpb.Registration
 	crashes       []source.Crash
 	version       uint64 // counts the changes to the two fields above
+	attempted     uint64 // the version of the last request that has ended
 	// unsent has the instances that were changed or removed since the last request.
 	unsent map[string]bool
 	// due is set if there is something to send, and complete if that must be everything.
@@ -218,6 +219,34 @@ func (s *Syncer) Pause(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// Flush waits until a request with the changes of every earlier Update has ended, even if it has failed: Status reports that. It
+// doesn't wait without a server, or while sending is paused.
+func (s *Syncer) Flush(ctx context.Context) error {
+	s.mu.Lock()
+	version := s.version
+	s.mu.Unlock()
+
+	for {
+		changed := s.changed.Next()
+		client, reconnected := s.cfg.Client()
+
+		s.mu.Lock()
+		done := s.attempted >= version || s.paused
+		s.mu.Unlock()
+
+		if done || client == nil {
+			return nil
+		}
+
+		select {
+		case <-changed:
+		case <-reconnected:
+		case <-ctx.Done():
+			return fmt.Errorf("wait for the registration in progress: %w", context.Cause(ctx))
+		}
+	}
 }
 
 // Resume undoes Pause.
@@ -370,6 +399,8 @@ func (s *Syncer) send(ctx context.Context, client meshpb.MeshClient, req request
 
 		return true
 	}
+
+	s.attempted = req.version
 
 	if err != nil {
 		s.complete = true // any part of the request may have been applied

@@ -230,3 +230,40 @@ func TestPause(t *testing.T) {
 		}
 	})
 }
+
+func TestFlush(t *testing.T) {
+	t.Parallel()
+
+	synctest.Test(t, func(t *testing.T) {
+		c, r := &connection{changed: make(chan struct{})}, &recorder{hold: make(chan struct{})}
+		s := registry.NewSyncer(registry.SyncConfig{Log: slog.New(slog.DiscardHandler), Client: c.get})
+
+		go func() { _ = s.Run(t.Context()) }()
+		t.Cleanup(synctest.Wait)
+
+		expect := func(what string, waits bool) {
+			t.Helper()
+
+			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+			defer cancel()
+
+			if err := s.Flush(ctx); (err != nil) != waits {
+				t.Errorf("%s: Flush returned %v", what, err)
+			}
+		}
+
+		s.Update(set("a"))
+		expect("without a server", false)
+
+		c.set(r)
+		expect("during the request", true)
+
+		s.Update(set("b"))
+		r.hold <- struct{}{}
+		expect("after a request that lacks the last change", true)
+
+		r.answer(errors.New("the store is full"))
+		close(r.hold)
+		expect("after a failed request", false)
+	})
+}

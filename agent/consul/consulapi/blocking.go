@@ -99,7 +99,7 @@ func (s *Server) read(c *call, render func(listing) any) (any, error) {
 	}
 	m, err := s.mirrorOf(c)
 	if err == nil && c.query.Has("consistent") {
-		err = m.catchUp(c.Context(), c.service())
+		err = m.catchUpWithHost(c.Context(), c.service())
 	}
 	if err != nil {
 		return nil, err

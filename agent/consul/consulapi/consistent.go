@@ -20,6 +20,19 @@ import (
 // barrierRetry is how long catchUp waits before it asks again. A restore can make a barrier's position unreachable.
 const barrierRetry = time.Second
 
+// catchUpWithHost is like catchUp, but also covers the changes that this agent has acknowledged and not yet sent. Consul sends
+// them before it responds, but here only the clients that ask for consistency wait.
+func (m *mirror) catchUpWithHost(ctx context.Context, name catalog.Name) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+
+	if m.who.host.Flush(ctx) != nil {
+		return errNoServer
+	}
+
+	return m.catchUp(ctx, name)
+}
+
 // catchUp waits until the mirror reflects every change that was made before the call. With a server of release 0.7.0,
 // that covers only the instances of the given service, or all instances if name is zero.
 func (m *mirror) catchUp(ctx context.Context, name catalog.Name) error {

@@ -29,6 +29,8 @@ type mirror struct {
 	cause func() error
 	// agent returns the instance that stands for this agent. It is nil while the mirror is dormant.
 	agent func() *instance
+	// onOutage, if set, is called when the watch stops being up to date. It must not block.
+	onOutage func()
 
 	// inventory is nil until a server has sent the catalog. Only run uses it.
 	inventory *inventory
@@ -170,6 +172,7 @@ func (s *Server) mirrorOf(c *call) (*mirror, error) {
 	m.who, m.stop, m.ended = c.who, stop, ctx.Done()
 	m.cause = func() error { return context.Cause(ctx) }
 	m.agent = func() *instance { return agentInstance(s) }
+	m.onOutage = s.outage.Announce
 	m.ready = probes.Ready()
 	m.restore() // before the first query
 	m.mu.Unlock()
@@ -204,6 +207,9 @@ func (m *mirror) mark(err error) {
 		m.updated.Announce()
 	}
 	w.err = err
+	if changed && err != nil && m.onOutage != nil {
+		m.onOutage()
+	}
 }
 
 func decodeInstances(b batch) map[string]*instance {

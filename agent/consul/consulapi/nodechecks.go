@@ -234,10 +234,10 @@ func (n *NodeChecks) replace(c *call, id string, add ...consul.Check) error {
 		return err
 	}
 	n.apply(checks)
-	n.host.Reregister()
 	for _, one := range add {
 		n.group.Assume(nodeKey, one.Check.Name, one.Status)
 	}
+	n.host.Reregister()
 	return nil
 }
 
@@ -249,8 +249,14 @@ func (n *NodeChecks) report(c *call, own consul.Check, health catalog.Health, ou
 	if own.Type != "" {
 		return notTTL(own.ID)
 	}
+	changed := n.group.Changed()
 	if err := n.group.Report(nodeKey, own.Check.Name, health, output); err != nil {
 		return fail(http.StatusBadRequest, "%v", err)
+	}
+	select {
+	case <-changed:
+		n.host.Reregister() // run does that too, but possibly after the client's next consistent read
+	default:
 	}
 	if name := n.nameInFiles(own.ID); name != "" { // the application has registered an imported check again
 		_ = n.host.Checks.Report(FileNodeChecks, name, health, output) // it may be of another type

@@ -122,7 +122,8 @@ func (saved savedMirror) mirror(clock *clock) *mirror {
 	return m
 }
 
-// saveMirrors writes the mirrors to disk when they have changed, and once more when ctx is done.
+// saveMirrors writes the mirrors to disk when they have changed, and once more when ctx is done. When an outage starts, it
+// writes them at once, because no server would repair the copy after a crash.
 func saveMirrors(ctx context.Context, s *Server) {
 	var (
 		written map[*mirror]uint64
@@ -130,11 +131,14 @@ func saveMirrors(ctx context.Context, s *Server) {
 	)
 
 	disk := journal{dir: s.host.Dir}
+	outage := s.outage.Next()
 
 	for stopping := false; !stopping; {
 		select {
 		case <-ctx.Done():
 			stopping = true
+		case <-outage:
+			outage, due = s.outage.Next(), time.Time{}
 		case <-changes.Beat(changes.IdleInterval):
 		}
 

@@ -60,6 +60,8 @@ type Host struct {
 	Reregister func()
 	// Synced signals that a server has responded to a change of the host's instances.
 	Synced changes.Source
+	// Flush waits until the servers have responded to every earlier change of the host's instances and checks.
+	Flush func(context.Context) error
 	// Bound, if set, is called after each attempt to open the port, even a failed one.
 	Bound func()
 	// Probes is first called in Run.
@@ -82,6 +84,8 @@ type Server struct {
 	disk   *savedRegistrations
 	hosted *hostIndex
 	tasks  sync.WaitGroup
+	// outage signals that a mirror has lost its server.
+	outage changes.Signal
 
 	defaultToken *defaultToken
 	nomadAccess  *nomadAccess // nil unless the host is a Nomad client

@@ -6,6 +6,8 @@ import (
 	"math/rand/v2"
 	"path/filepath"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
 	"github.com/google/go-cmp/cmp/cmpopts"
@@ -13,6 +15,7 @@ import (
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/catalogpb"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/testutil/check"
@@ -136,4 +139,30 @@ func TestBridgeIdentitiesAreNotListed(t *testing.T) {
 	if len(m.instances) != 0 {
 		t.Errorf("got the instances %v, want none", m.instances)
 	}
+}
+
+func TestOutageSavesTheMirrorAtOnce(t *testing.T) {
+	t.Parallel()
+
+	synctest.Test(t, func(t *testing.T) {
+		s, m := newLoadedMirror()
+		s.host.Dir = check.Must(statedir.Open(filepath.Join(t.TempDir(), "state")))
+		s.callers[m.who.key], m.onOutage = m.who, s.outage.Announce
+
+		go saveMirrors(t.Context(), s)
+		t.Cleanup(synctest.Wait)
+
+		addInstances(m, 0, 500) // enough to delay the next save
+		time.Sleep(changes.IdleInterval)
+		synctest.Wait()
+
+		item := instanceItem(1, false)
+		m.commit([]client.Item{item}, &catalogpb.Commit{})
+		m.mark(errNoServer)
+		synctest.Wait()
+
+		if loadMirrors(s)[m.who.key].instances[item.Name] == nil {
+			t.Error("a crash would lose the last change before the outage")
+		}
+	})
 }

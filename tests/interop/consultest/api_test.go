@@ -93,6 +93,34 @@ func TestBlockingQueries(t *testing.T) {
 	has(t, ct.Get(fmt.Sprint(rows[0].ServiceAddress, ":", rows[0].ServicePort))+" "+rows[0].Address, "http "+ct.IP())
 }
 
+func TestConsistentReadsSeeTheAgentsWrites(t *testing.T) {
+	t.Parallel()
+
+	m := ct.NewMesh(t)
+	c := ct.SDK(t, m.Join(t, "a", "", "", "*").API, m.Token(t, "admin").Secret)
+	agent, read := c.Agent(), healthOf(c, "web", &api.QueryOptions{RequireConsistent: true})
+
+	ct.Check(t, agent.ServiceRegister(ct.Service(t, "web", "web-1")))
+	ct.Check(t, agent.CheckRegister(&api.AgentCheckRegistration{
+		ID: "disk", Name: "disk", AgentServiceCheck: api.AgentServiceCheck{TTL: "1h", Status: api.HealthPassing},
+	}))
+	awaitMesh(t, c, "web")
+
+	for range 20 {
+		for _, id := range []string{"service:web-1", "disk"} {
+			for _, status := range []string{api.HealthCritical, api.HealthPassing} {
+				ct.Check(t, agent.UpdateTTL(id, "", status))
+				has(t, read(), "web-1="+status)
+			}
+		}
+
+		ct.Check(t, agent.EnableServiceMaintenance("web-1", ""))
+		has(t, read(), "web-1=maintenance")
+		ct.Check(t, agent.DisableServiceMaintenance("web-1"))
+		has(t, read(), "web-1=passing")
+	}
+}
+
 func TestOutages(t *testing.T) {
 	t.Parallel()
 	m := ct.NewMesh(t)
