@@ -102,8 +102,7 @@ func (w *world) fillConsulCatalog(ctx context.Context) error {
 	var operations []object
 	for host := range hosts {
 		instances := w.instancesOn(host)
-		node := object{"Node": instances[0].Node, "Address": fmt.Sprint("10.0.0.", host)}
-		operations = append(operations, object{"Node": object{"Verb": "set", "Node": node}})
+		operations = append(operations, nodeOperations(instances[0].Node, host)...)
 		for _, instance := range instances {
 			operations = append(operations, registerOperations(instance)...)
 		}
@@ -116,6 +115,19 @@ func (w *world) fillConsulCatalog(ctx context.Context) error {
 	}
 
 	return nil
+}
+
+// nodeOperations add a node with the ID, the addresses and the check that an agent would give it, and that meshd lists. The check has
+// another ID, because Consul removes a node that has a serfHealth check but isn't a gossip member.
+func nodeOperations(name string, host int) []object {
+	address := fmt.Sprint("10.0.0.", host)
+	node := object{
+		"ID": fmt.Sprintf("00000000-0000-4000-8000-%012d", host), "Node": name, "Address": address,
+		"TaggedAddresses": object{"lan": address, "lan_ipv4": address, "wan": address, "wan_ipv4": address},
+	}
+	check := object{"Node": name, "CheckID": "nodeHealth", "Name": "Serf Health Status", "Status": "passing", "Output": "Agent alive and reachable"}
+
+	return []object{{"Node": object{"Verb": "set", "Node": node}}, {"Check": object{"Verb": "set", "Check": check}}}
 }
 
 // registerOperations add an instance with the same tags, metadata and check as in package agents.
