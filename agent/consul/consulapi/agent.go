@@ -49,7 +49,7 @@ func (s *Server) agentServices(c *call) (any, error) {
 		return nil, err
 	}
 	all := map[string]*api.AgentService{}
-	for _, l := range withSidecars(s, s.locals(c)) {
+	for _, l := range withSidecars(s, s.locals(c, onlyService)) {
 		if match(l.service) {
 			all[l.service.ID] = l.service
 		}
@@ -62,11 +62,11 @@ func (s *Server) agentChecks(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	all := map[string]checkRow{}
-	for _, l := range append(s.locals(c), local{checks: s.NodeChecks.visible(c)}) {
+	all := map[string]*checkRow{}
+	for _, l := range append(s.locals(c, onlyChecks), local{checks: s.NodeChecks.visible(c)}) {
 		for _, one := range l.checks {
 			if match(one) {
-				all[one.CheckID] = checkRowOf(one)
+				all[one.CheckID] = new(checkRowOf(one))
 			}
 		}
 	}

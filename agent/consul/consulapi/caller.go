@@ -116,7 +116,7 @@ func (s *Server) tokenOf(c *call) (string, error) {
 		// Guard against DNS rebinding: a web page could point its own name at this host.
 		return "", denied("the default token applies only to requests for localhost or an IP address, not %q", host)
 	}
-	return consul.ReadToken(s.cfg.DefaultTokenFile)
+	return s.tokenFile.read(s.cfg.DefaultTokenFile)
 }
 
 // usesDefaultToken reports whether a request has no token, or sends the default token itself, as Nomad does.
@@ -126,7 +126,7 @@ func (s *Server) usesDefaultToken(c *call) bool {
 		return sent == ""
 	}
 
-	both, _ := consul.ReadToken(s.cfg.DefaultTokenFile) // an unreadable file matches no token
+	both, _ := s.tokenFile.read(s.cfg.DefaultTokenFile) // an unreadable file matches no token
 	own, _ := splitToken(both)
 
 	return subtle.ConstantTimeCompare([]byte(sent), []byte(own)) == 1

@@ -29,11 +29,9 @@ func query[T any](s *Server, c *call, rows func(listing) []T, shape func(listing
 		return nil, err
 	}
 	return readCatalog(s, c, func(l listing) any {
-		kept := []T{}
-		for _, row := range rows(l) {
-			if match(row) {
-				kept = append(kept, row)
-			}
+		kept := slices.DeleteFunc(rows(l), func(row T) bool { return !match(row) })
+		if kept == nil {
+			kept = []T{}
 		}
 		if shape != nil {
 			return shape(l, kept)
@@ -131,7 +129,42 @@ func (s *Server) catalogNodes(c *call) (any, error) {
 			rows = append(rows, l.node(name))
 		}
 		return rows
-	}, nil)
+	}, func(_ listing, nodes []*api.Node) any {
+		rows := make([]nodeRow, len(nodes))
+		for i, n := range nodes {
+			rows[i] = nodeRowOf(n)
+		}
+		return rows
+	})
+}
+
+// A nodeRow is an api.Node whose addresses are a struct. Encoding them as a map takes longer than the rest of the node.
+type nodeRow struct {
+	ID, Node, Address, Datacenter string
+	TaggedAddresses               nodeAddresses
+	Meta                          map[string]string
+	CreateIndex, ModifyIndex      uint64
+}
+
+type nodeAddresses struct {
+	LAN     string `json:"lan"`
+	LANIPv4 string `json:"lan_ipv4,omitzero"`
+	LANIPv6 string `json:"lan_ipv6,omitzero"`
+	WAN     string `json:"wan"`
+	WANIPv4 string `json:"wan_ipv4,omitzero"`
+	WANIPv6 string `json:"wan_ipv6,omitzero"`
+}
+
+func nodeRowOf(n *api.Node) nodeRow {
+	tagged := n.TaggedAddresses
+
+	return nodeRow{
+		ID: n.ID, Node: n.Node, Address: n.Address, Datacenter: n.Datacenter, Meta: n.Meta, CreateIndex: n.CreateIndex, ModifyIndex: n.ModifyIndex,
+		TaggedAddresses: nodeAddresses{
+			LAN: tagged["lan"], LANIPv4: tagged["lan_ipv4"], LANIPv6: tagged["lan_ipv6"],
+			WAN: tagged["wan"], WANIPv4: tagged["wan_ipv4"], WANIPv6: tagged["wan_ipv6"],
+		},
+	}
 }
 
 func serviceRows(l listing) (rows []*api.AgentService) {
@@ -189,9 +222,9 @@ func (s *Server) healthService(show serviceView) handler {
 	}
 }
 
-// A healthRow is an api.ServiceEntry with checkRows.
+// A healthRow is an api.ServiceEntry with a nodeRow and checkRows.
 type healthRow struct {
-	Node    *api.Node
+	Node    nodeRow
 	Service *api.AgentService
 	Checks  []checkRow
 }
@@ -199,7 +232,7 @@ type healthRow struct {
 func healthRows(_ listing, entries []*api.ServiceEntry) any {
 	rows := make([]healthRow, len(entries))
 	for i, entry := range entries {
-		rows[i] = healthRow{Node: entry.Node, Service: entry.Service, Checks: checkRows(entry.Checks)}
+		rows[i] = healthRow{Node: nodeRowOf(entry.Node), Service: entry.Service, Checks: checkRows(entry.Checks)}
 	}
 	return rows
 }

@@ -4,12 +4,50 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
+	"sync/atomic"
+	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/internal/rejection"
 )
+
+const (
+	// settledAge is how old a file's modification time must be before it is trusted. Timestamps are as coarse as 2 s, so a second
+	// write could otherwise get the same one.
+	settledAge = 3 * time.Second
+	// tokenAge is how long a change that preserves a file's size and modification time can go unnoticed.
+	tokenAge = time.Second
+)
+
+// A tokenFile reads a token with one system call while its file is unchanged. The zero value is ready to use, and is safe for
+// concurrent use.
+type tokenFile struct{ last atomic.Pointer[readToken] }
+
+type readToken struct {
+	token string
+	file  os.FileInfo
+	at    time.Time
+}
+
+func (f *tokenFile) read(path string) (string, error) {
+	file, statErr := os.Stat(path) // ReadToken reports the error
+
+	last := f.last.Load()
+	if statErr == nil && last != nil && time.Since(last.at) < tokenAge &&
+		os.SameFile(file, last.file) && file.Size() == last.file.Size() && file.ModTime().Equal(last.file.ModTime()) {
+		return last.token, nil
+	}
+
+	token, err := consul.ReadToken(path)
+	if err == nil && statErr == nil && time.Since(file.ModTime()) > settledAge {
+		f.last.Store(&readToken{token: token, file: file, at: time.Now()})
+	}
+
+	return token, err
+}
 
 // defaultToken monitors both parts of the token in default_token_file. Clients such as Nomad see only a 403 when it
 // is rejected, and don't say which file it came from.

@@ -62,11 +62,7 @@ func (m *mirror) nodesOf(t topic, self string) (names []string) {
 			names = append(names, i.Node)
 		}
 	case topicAll, topicNodes:
-		for other := range m.topics { // every node has a topic
-			if other.kind == topicNode {
-				names = append(names, other.name.Name)
-			}
-		}
+		names = slices.AppendSeq(make([]string, 0, len(m.nodeNames)), maps.Keys(m.nodeNames))
 	}
 
 	slices.Sort(names)
@@ -101,7 +97,8 @@ func (m *mirror) instancesOf(t topic, namespace string, nodes []string) []*insta
 
 // list selects by the request's topic, namespace and node-meta. m.mu must be held.
 func (m *mirror) list(c *call, t topic, self string) listing {
-	l := listing{nodes: map[string]node{}, order: strings.Compare, tags: serviceTags{}}
+	nodes := m.nodesOf(t, self)
+	l := listing{nodes: make(map[string]node, len(nodes)), order: strings.Compare, tags: serviceTags{}}
 	namespace, labels := c.namespace(), c.query["node-meta"]
 
 	admit := func(n node) bool {
@@ -120,7 +117,6 @@ func (m *mirror) list(c *call, t topic, self string) listing {
 		return true
 	}
 
-	nodes := m.nodesOf(t, self)
 	for _, name := range nodes {
 		if n, known := m.nodes[name]; known {
 			admit(n)
@@ -178,8 +174,12 @@ func (l *listing) node(name string) *api.Node {
 	n := l.nodes[name]
 	tagged := taggedByFamily(n.address, n.address)
 	tagged["lan"], tagged["wan"] = n.address, n.address
+	labels := n.labels
+	if labels == nil {
+		labels = map[string]string{}
+	}
 	return &api.Node{
-		ID: nodeID(name), Node: name, Address: n.address, Datacenter: l.datacenter, Meta: maps.Collect(maps.All(n.labels)),
+		ID: nodeID(name), Node: name, Address: n.address, Datacenter: l.datacenter, Meta: labels,
 		TaggedAddresses: tagged, CreateIndex: n.created, ModifyIndex: n.modified,
 	}
 }

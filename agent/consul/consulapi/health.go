@@ -52,32 +52,39 @@ func (i *instance) relevantChecks(states []catalog.CheckState, throughProxy bool
 // checks returns the instance's checks for clients that connect to it directly.
 func (i *instance) checks() api.HealthChecks { return i.checksFor(false) }
 
-// checksFor returns the instance's checks, with a critical one for each other reason not to use it.
+// checksFor returns the checks that eachCheck visits.
 func (i *instance) checksFor(throughProxy bool) (all api.HealthChecks) {
-	if i.isAgent {
-		return nil
-	}
-
 	id, name := i.serviceID(), i.name()
 	tags := append([]string{}, i.ListedTags()...)
 
-	add := func(c consul.ListedCheck, health catalog.Health, output string) {
+	i.eachCheck(throughProxy, func(c consul.ListedCheck, health catalog.Health, output string) {
 		all = append(all, &api.HealthCheck{
 			Node: i.Node, CheckID: c.ID, Name: c.Name, Notes: c.Notes, Type: c.Type, Status: statusOf(health), Output: output,
 			ServiceID: id, ServiceName: name, ServiceTags: tags, CreateIndex: i.created, ModifyIndex: i.modified,
 		})
+	})
+
+	return all
+}
+
+// eachCheck calls add for the instance's checks, and with a critical one for each other reason not to use it.
+func (i *instance) eachCheck(throughProxy bool, add func(c consul.ListedCheck, health catalog.Health, output string)) {
+	if i.isAgent {
+		return
 	}
+
+	id, unchecked := i.serviceID(), true
 
 	for _, state := range i.relevantChecks(i.status.Checks, throughProxy) {
 		if own, ok := i.listed.Checks[state.Name]; ok {
-			own.Name = checkTitle(own.Name, name)
+			own.Name = checkTitle(own.Name, i.name())
 			add(own, state.Health, state.Output)
+			unchecked = false
 		} else if !strings.HasPrefix(state.Name, nodeCheckPrefix) {
 			add(consul.ListedCheck{ID: i.checkID(state.Name), Name: state.Name}, state.Health, state.Output)
+			unchecked = false
 		}
 	}
-
-	unchecked := len(all) == 0
 
 	if i.status.Drain {
 		maintenance := consul.ListedCheck{ID: api.ServiceMaintPrefix + id, Name: maintenanceTitle, Notes: i.listed.Maintenance, Type: maintenanceType}
@@ -95,8 +102,6 @@ func (i *instance) checksFor(throughProxy bool) (all api.HealthChecks) {
 	case unchecked:
 		add(summary, catalog.HealthPassing, "")
 	}
-
-	return all
 }
 
 // A checkRow is an api.HealthCheck as Consul sends it, with an empty definition. The SDK's encoder for that field takes

@@ -24,13 +24,24 @@ type local struct {
 	names     map[string]string // names of its checks in the mesh, by check ID
 }
 
+// A detail says which of a local's expensive parts are needed.
+type detail int
+
+const (
+	everything detail = iota
+	// onlyService leaves out the checks.
+	onlyService
+	// onlyChecks may leave out everything about the service except its ID, name and tags.
+	onlyChecks
+)
+
 // locals returns the local instances that the caller may read. The following functions return subsets of them.
-func (s *Server) locals(c *call) []local {
-	return buildLocals(s, c, s.hosted.all(), slices.Collect(maps.Keys(s.host.Nomad.registrations())))
+func (s *Server) locals(c *call, wanted detail) []local {
+	return buildLocals(s, c, wanted, s.hosted.all(), slices.Collect(maps.Keys(s.host.Nomad.registrations())))
 }
 
 func localsWithID(s *Server, c *call, id string) []local {
-	all := buildLocals(s, c, s.hosted.find(handle{byID, id}), []string{id})
+	all := buildLocals(s, c, everything, s.hosted.find(handle{byID, id}), []string{id})
 
 	return slices.DeleteFunc(all, func(l local) bool { return l.service.ID != id })
 }
@@ -44,7 +55,7 @@ func localsNamed(s *Server, c *call, name catalog.Name) []local {
 		}
 	}
 
-	all := buildLocals(s, c, s.hosted.find(handle{byName, name.String()}), connectIDs)
+	all := buildLocals(s, c, everything, s.hosted.find(handle{byName, name.String()}), connectIDs)
 
 	return slices.DeleteFunc(all, func(l local) bool { return cmp.Or(l.listedRef, l.ref) != name })
 }
@@ -58,16 +69,18 @@ func localsForCheck(s *Server, c *call, id string) []local {
 		connectIDs = append(connectIDs, h.id)
 	}
 
-	return buildLocals(s, c, found, connectIDs)
+	return buildLocals(s, c, everything, found, connectIDs)
 }
 
 // buildLocals returns the instances and the Nomad Connect services that the caller may read.
-func buildLocals(s *Server, c *call, instances []*hosted, connectIDs []string) (all []local) {
+func buildLocals(s *Server, c *call, wanted detail, instances []*hosted, connectIDs []string) []local {
 	registered, namespace := s.registered(), c.namespace()
+	readsAll := c.who.may(catalog.VerbRead, client.KindInstance, catalog.Name{Namespace: namespace, Name: "*"})
+	all := make([]local, 0, len(instances))
 
 	for _, h := range instances {
 		ref := h.Definition.Ref()
-		if ref.Namespace != namespace || isDeregistered(h.Definition.Meta) || !c.who.may(catalog.VerbRead, client.KindInstance, ref) {
+		if ref.Namespace != namespace || isDeregistered(h.Definition.Meta) || !readsAll && !c.who.may(catalog.VerbRead, client.KindInstance, ref) {
 			continue
 		}
 
@@ -77,25 +90,34 @@ func buildLocals(s *Server, c *call, instances []*hosted, connectIDs []string) (
 		}
 
 		if r.ID != "" || !isNomadID(h.id) { // Nomad must see only what was registered
-			all = append(all, buildLocal(s, c, h, &r))
+			all = append(all, buildLocal(s, c, wanted, h, &r))
 		}
 	}
 
 	return s.host.Nomad.addTo(all, c, s, connectIDs)
 }
 
-// buildLocal converts an instance. r is zero unless the instance was registered through this API. The result points into it.
-func buildLocal(s *Server, c *call, h *hosted, r *registration) local {
-	l := local{
-		service: &r.Echo, ref: h.Definition.Ref(), listedRef: h.instance.listedRef(),
-		key: h.key, origin: h.Origin, names: map[string]string{},
-	}
+// buildLocal converts an instance. r is zero unless the instance was registered through this API.
+func buildLocal(s *Server, c *call, wanted detail, h *hosted, r *registration) local {
+	l := local{ref: h.Definition.Ref(), listedRef: h.instance.listedRef(), key: h.key, origin: h.Origin}
 
-	if r.ID == "" {
+	switch {
+	case r.ID != "":
+		l.service = new(r.Echo)
+	case wanted == onlyChecks:
+		tags := catalog.Instance{Tags: h.instance.Tags, Listing: h.Listing}.ListedTags()
+		l.service = &api.AgentService{ID: h.instance.serviceID(), Service: h.instance.name(), Tags: append([]string{}, tags...)}
+	default:
 		l.service = unregisteredService(s, c, h)
 	}
 
 	l.service.Datacenter = s.cfg.Datacenter
+
+	if wanted == onlyService {
+		return l
+	}
+
+	l.names = map[string]string{}
 
 	add := func(check api.HealthCheck) {
 		check.Node, check.ServiceID, check.ServiceName, check.ServiceTags = s.host.Node, l.service.ID, l.service.Service, l.service.Tags

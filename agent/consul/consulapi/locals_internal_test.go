@@ -39,7 +39,7 @@ type testHost struct {
 	built int
 }
 
-func newTestHost(t *testing.T) *testHost {
+func newTestHost(t testing.TB) *testHost {
 	t.Helper()
 
 	h, log := new(testHost), slog.New(slog.DiscardHandler)
@@ -65,7 +65,7 @@ func newTestHost(t *testing.T) *testHost {
 	return h
 }
 
-func (h *testHost) apply(t *testing.T, files []source.Service, registered registrations) {
+func (h *testHost) apply(t testing.TB, files []source.Service, registered registrations) {
 	t.Helper()
 
 	if err := h.store(registered); err != nil {
@@ -110,14 +110,16 @@ func TestHostIndexAgreesWithAScan(t *testing.T) {
 			r := ttlRegistration(pick(random, "api", "Web"), id, pick(random, "service:"+id, "Check/"+id))
 			registered.put(r.key(), r)
 		case choice < 4 && id == consul.InstanceID(id):
-			files = append(files, randomFile(random, id))
+			file := randomFile(random, id)
+			file.Listing.Tags = pick(random, nil, []string{"a=b"})
+			files = append(files, file)
 		}
 
 		h.apply(t, files, registered)
 
 		incremental := h.hosted
 		h.hosted = newHostIndex(&h.host)
-		all := h.locals(c)
+		all := h.locals(c, everything)
 		h.hosted = incremental
 
 		compare := func(what string, got []local, match func(local) bool) {
@@ -138,7 +140,12 @@ func TestHostIndexAgreesWithAScan(t *testing.T) {
 			}
 		}
 
-		compare("all", h.locals(c), func(local) bool { return true })
+		compare("all", h.locals(c, everything), func(local) bool { return true })
+
+		if !slices.EqualFunc(all, h.locals(c, onlyService), func(a, b local) bool { return reflect.DeepEqual(a.service, b.service) }) ||
+			!slices.EqualFunc(all, h.locals(c, onlyChecks), func(a, b local) bool { return reflect.DeepEqual(a.checks, b.checks) }) {
+			t.Fatalf("step %d: leaving out a detail changed the rest", step)
+		}
 
 		for id := range ids {
 			compare(id, localsWithID(h.Server, c, id), func(l local) bool { return l.service.ID == id })

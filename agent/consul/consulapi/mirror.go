@@ -50,6 +50,8 @@ type mirror struct {
 	listed map[string]*instance
 	topics map[topic]*topicEntry
 	tags   map[tagKey]int
+	// nodeNames holds the names of the node topics. Every node has one.
+	nodeNames map[string]bool
 	// withheld holds the services whose instances another datacenter doesn't send.
 	withheld map[catalog.Name]bool
 	// down holds the quarantined nodes that this host can't connect to.
@@ -75,7 +77,7 @@ func newMirror(clock *clock) *mirror {
 		clock: clock, gone: clock.next(),
 		instances: map[string]*instance{}, inQuarantine: map[string]*instance{},
 		nodes: map[string]node{}, staleNodes: map[string]bool{}, defaultPorts: map[catalog.Name]string{},
-		listed: map[string]*instance{}, topics: map[topic]*topicEntry{}, tags: map[tagKey]int{},
+		listed: map[string]*instance{}, topics: map[topic]*topicEntry{}, tags: map[tagKey]int{}, nodeNames: map[string]bool{},
 		unsavedInstances: map[string]bool{}, unsavedNodes: map[string]bool{},
 		records: map[string]nodeRecord{}, departed: map[string]departure{},
 		watch: watch{err: errNoServer},
@@ -213,7 +215,7 @@ func (m *mirror) mark(err error) {
 }
 
 func decodeInstances(b batch) map[string]*instance {
-	fresh := map[string]*instance{}
+	fresh := make(map[string]*instance, len(b.items))
 	for key, item := range b.items {
 		if i, ok := readInstance(item); ok {
 			fresh[key] = i
@@ -263,10 +265,11 @@ func (m *mirror) storeInstances(fresh map[string]*instance, b batch) {
 
 // putInstance stores an instance, or removes it if i is nil. It requires m.mu.
 func (m *mirror) putInstance(key string, i *instance, index uint64) {
-	delete(m.instances, key)
 	delete(m.inQuarantine, key)
 
-	if i != nil {
+	if i == nil {
+		delete(m.instances, key)
+	} else {
 		m.instances[key] = i
 
 		if i.status.Quarantined && i.MeshAddress != "" {
@@ -289,7 +292,7 @@ func (m *mirror) finish(b batch) {
 // readInstance decodes an instance. It returns false if the item isn't one that Consul's clients should see.
 func readInstance(item client.Item) (*instance, bool) {
 	i := &instance{item: item}
-	if json.Unmarshal(item.Spec, &i.Instance) != nil || json.Unmarshal(item.Status, &i.status) != nil {
+	if decode(item.Spec, &i.Instance) != nil || decode(item.Status, &i.status) != nil {
 		return nil, false
 	}
 
@@ -297,7 +300,10 @@ func readInstance(item client.Item) (*instance, bool) {
 		return nil, false
 	}
 
-	i.Ports, i.listed = withoutAlias(i.Ports), consul.ListedOf(i.Listing)
+	i.Ports = withoutAlias(i.Ports)
+	if len(i.Listing.Consul) > 0 {
+		i.listed = consul.ListedOf(i.Listing)
+	}
 
 	return i, true
 }

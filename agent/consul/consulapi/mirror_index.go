@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -48,11 +49,20 @@ func topicsAboutNode(name string) []topic {
 func (i *instance) topics() []topic {
 	all := []topic{serviceTopic(i.listedRef()), connectTopic(i.Ref()), nodeTopic(i.Node)}
 
-	// If the token can't read the node, its instances say whether it is stale.
-	for _, check := range slices.Concat(i.checks(), i.nodeChecks(), api.HealthChecks{nodeCheck(i.Node, i.status.Stale)}) {
-		if state := stateTopic(check.Status); check.Status != api.HealthPassing && !slices.Contains(all, state) {
+	add := func(status string) {
+		if state := stateTopic(status); status != api.HealthPassing && !slices.Contains(all, state) {
 			all = append(all, state)
 		}
+	}
+
+	for _, check := range i.nodeChecks() {
+		add(check.Status)
+	}
+
+	i.eachCheck(false, func(_ consul.ListedCheck, health catalog.Health, _ string) { add(statusOf(health)) })
+
+	if i.status.Stale { // if the token can't read the node, its instances say whether it is stale
+		add(api.HealthCritical)
 	}
 
 	return all
@@ -108,11 +118,17 @@ func (m *mirror) indexOf(t topic) uint64 {
 }
 
 func (m *mirror) entry(t topic) *topicEntry {
-	if m.topics[t] == nil {
-		m.topics[t] = new(topicEntry)
+	entry := m.topics[t]
+	if entry == nil {
+		entry = new(topicEntry)
+		m.topics[t] = entry
+
+		if t.kind == topicNode {
+			m.nodeNames[t.name.Name] = true
+		}
 	}
 
-	return m.topics[t]
+	return entry
 }
 
 // touch records a change to the given topics, and wakes their queries. It forgets the services and nodes that no longer exist.
@@ -124,14 +140,27 @@ func (m *mirror) touch(index uint64, topics ...topic) {
 		entry := m.entry(t)
 		entry.index = index
 
-		_, knownNode := m.nodes[t.name.Name]
-		if len(entry.instances) == 0 && (t.kind == topicService || t.kind == topicConnect || t.kind == topicNode && !knownNode) {
-			m.gone = index
-			delete(m.topics, t)
+		if len(entry.instances) == 0 {
+			m.forgetIfGone(t, index)
 		}
 
 		m.waiters.wake(t)
 	}
+}
+
+// forgetIfGone removes a topic without instances, unless it exists without them.
+func (m *mirror) forgetIfGone(t topic, index uint64) {
+	_, knownNode := m.nodes[t.name.Name]
+
+	switch {
+	case t.kind == topicNode && !knownNode:
+		delete(m.nodeNames, t.name.Name)
+	case t.kind != topicService && t.kind != topicConnect:
+		return
+	}
+
+	m.gone = index
+	delete(m.topics, t)
 }
 
 // touchNode records a change to a node, which is also part of the responses about its instances.
@@ -173,7 +202,7 @@ func (m *mirror) relist(key string, index uint64) {
 	changed := cmp.Or(current, old)
 	spokeForNode := m.representatives(changed.Node, changed.Ref().Namespace)
 
-	var touched []topic
+	touched := make([]topic, 0, 8) // this usually fits on the stack
 
 	if old != nil {
 		delete(m.listed, key)
@@ -220,11 +249,13 @@ func (m *mirror) countTags(i *instance, delta int) (changed bool) {
 	}
 
 	count := func(key tagKey) {
-		changed = changed || m.tags[key] == 0 || m.tags[key]+delta == 0
+		before := m.tags[key]
+		changed = changed || before == 0 || before+delta == 0
 
-		m.tags[key] += delta
-		if m.tags[key] == 0 {
+		if before+delta == 0 {
 			delete(m.tags, key)
+		} else {
+			m.tags[key] = before + delta
 		}
 	}
 
@@ -256,7 +287,7 @@ func (m *mirror) representatives(node, namespace string) (all []*instance) {
 }
 
 func agreeOnNode(a, b *instance) bool {
-	return a.MeshAddress == b.MeshAddress && a.status.Stale == b.status.Stale && reflect.DeepEqual(a.nodeChecks(), b.nodeChecks())
+	return a == b || a.MeshAddress == b.MeshAddress && a.status.Stale == b.status.Stale && reflect.DeepEqual(a.nodeChecks(), b.nodeChecks())
 }
 
 // waiters are the blocking queries of a mirror. The zero value is ready to use, and is safe for concurrent use.

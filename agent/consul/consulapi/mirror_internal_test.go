@@ -311,7 +311,7 @@ func TestIndexesAgreeWithAScan(t *testing.T) {
 		m.ready = nil
 		m.commit(nil, &catalogpb.Commit{Full: true})
 
-		if empty := newMirror(new(clock)); len(m.topics) != len(empty.topics) || len(m.tags)+len(m.listed)+len(m.staleNodes) > 0 {
+		if empty := newMirror(new(clock)); len(m.topics) != len(empty.topics) || len(m.tags)+len(m.nodeNames)+len(m.listed)+len(m.staleNodes) > 0 {
 			t.Errorf("an empty mirror still has the topics %v and the tags %v", m.topics, m.tags)
 		}
 	}

@@ -2,13 +2,11 @@ package consulapi
 
 import (
 	"context"
-	"encoding/json"
 	"maps"
 	"time"
 
 	"github.com/meshd/meshd/internal/catalogpb"
 	"github.com/meshd/meshd/internal/platform/consul"
-	"github.com/meshd/meshd/server/client"
 )
 
 const (
@@ -76,11 +74,9 @@ func fetchPreview(s *Server, servers catalogpb.CatalogClient, who *caller, t top
 		return nil
 	}
 
-	items := make([]client.Item, len(update.GetItems()))
-	for at, encoded := range update.GetItems() {
-		if json.Unmarshal(encoded, &items[at]) != nil {
-			return nil
-		}
+	items, _, err := decodeItems(update)
+	if err != nil {
+		return nil
 	}
 
 	m := newMirror(new(clock))

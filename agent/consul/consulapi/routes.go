@@ -102,7 +102,8 @@ func wholeNames(next http.Handler, prefixes []string) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		for _, prefix := range prefixes {
 			if name, ok := strings.CutPrefix(req.URL.Path, prefix); ok {
-				req = req.Clone(req.Context())
+				req = req.WithContext(req.Context()) // a shallow copy
+				req.URL = new(*req.URL)
 				req.URL.RawPath = prefix + url.PathEscape(name)
 				break
 			}

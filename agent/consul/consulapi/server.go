@@ -88,6 +88,7 @@ type Server struct {
 	outage changes.Signal
 
 	defaultToken *defaultToken
+	tokenFile    tokenFile    // the default token's
 	nomadAccess  *nomadAccess // nil unless the host is a Nomad client
 	datacenters  *datacenters
 

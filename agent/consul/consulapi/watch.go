@@ -4,8 +4,10 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/json"
+	jsonv2 "encoding/json/v2"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -16,6 +18,12 @@ import (
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/client"
 )
+
+// singlePass has the rules of json.Unmarshal, without its separate scan for syntax errors.
+var singlePass = jsonv2.JoinOptions(json.DefaultOptionsV1(), json.ReportErrorsWithLegacySemantics(false))
+
+// decode is like json.Unmarshal, but may have changed value when it fails.
+func decode(data []byte, value any) error { return jsonv2.Unmarshal(data, value, singlePass) }
 
 // run keeps the mirror up to date over the agent's connection, until ctx is done or the token is rejected.
 func (m *mirror) run(ctx context.Context) {
@@ -78,8 +86,7 @@ func (m *mirror) receive(ctx context.Context, conn grpc.ClientConnInterface) err
 
 	defer m.who.unchangedSince.Store(nil)
 
-	var items []client.Item
-	var sums []catalogpb.Sum
+	var parts []*catalogpb.Update
 
 	for {
 		update, err := stream.Recv()
@@ -91,15 +98,7 @@ func (m *mirror) receive(ctx context.Context, conn grpc.ClientConnInterface) err
 			return errToken
 		}
 
-		for _, encoded := range update.GetItems() {
-			var item client.Item
-			if err := json.Unmarshal(encoded, &item); err != nil {
-				return fmt.Errorf("decode a catalog update: %w", err)
-			}
-
-			items = append(items, item)
-			sums = append(sums, sha256.Sum256(encoded))
-		}
+		parts = append(parts, update)
 
 		commit := update.GetCommit()
 		if commit == nil {
@@ -110,6 +109,13 @@ func (m *mirror) receive(ctx context.Context, conn grpc.ClientConnInterface) err
 			m.who.unchangedSince.Store(new(time.Now()))
 		}
 
+		items, sums, err := decodeItems(parts...)
+		if err != nil {
+			return err
+		}
+
+		parts = nil
+
 		if commit.GetFull() || m.inventory == nil {
 			m.inventory = new(inventory)
 		}
@@ -119,11 +125,31 @@ func (m *mirror) receive(ctx context.Context, conn grpc.ClientConnInterface) err
 			m.inventory.record(item, sums[i])
 		}
 
-		m.commit(append(deletions, items...), commit)
+		m.commit(slices.Insert(items, 0, deletions...), commit)
 		m.mark(nil)
-
-		items, sums = nil, nil
 	}
+}
+
+// decodeItems returns the items of a batch, and the hash of each.
+func decodeItems(parts ...*catalogpb.Update) ([]client.Item, []catalogpb.Sum, error) {
+	var count int
+	for _, part := range parts {
+		count += len(part.GetItems())
+	}
+
+	items, sums := make([]client.Item, count), make([]catalogpb.Sum, 0, count)
+
+	for _, part := range parts {
+		for _, encoded := range part.GetItems() {
+			if err := decode(encoded, &items[len(sums)]); err != nil {
+				return nil, nil, fmt.Errorf("decode a catalog update: %w", err)
+			}
+
+			sums = append(sums, sha256.Sum256(encoded))
+		}
+	}
+
+	return items, sums, nil
 }
 
 func watchError(err error) error {
@@ -136,7 +162,7 @@ func watchError(err error) error {
 
 // commit applies a batch. A later item replaces an earlier one with the same name.
 func (m *mirror) commit(items []client.Item, commit *catalogpb.Commit) {
-	instances := batch{reset: commit.GetFull(), items: map[string]client.Item{}, position: positionOf(commit)}
+	instances := batch{reset: commit.GetFull(), items: make(map[string]client.Item, len(items)), position: positionOf(commit)}
 	nodes := batch{reset: commit.GetFull(), items: map[string]client.Item{}}
 
 	var services []client.Item
