@@ -35,9 +35,7 @@ func NodeStatus(s *state.Snapshot, node string) client.NodeStatus {
 		st.Problems, st.OldProxies = nil, nil // outdated
 	}
 	st.Problems = slices.Concat(st.Problems, addressProblems(s, node))
-	for range s.InstancesOn(node) {
-		st.Instances++
-	}
+	st.Instances = s.CountInstancesOn(node)
 	drain, drained := state.NodeDrains.Get(s, node)
 	st.Drain, st.DrainSince = drained, drain.Value.Since
 	identity, _ := state.NodeIdentities.Get(s, node)

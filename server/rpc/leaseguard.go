@@ -34,9 +34,9 @@ func (s *leaseGuard) followLeases(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-s.state.Changed(at):
+		case <-s.state.ChangedIn(at, state.Leases.Kind()):
 		}
-		newest, changes, ok := s.state.Changes(at)
+		newest, changes, ok := s.state.ChangesIn(at, state.Leases.Kind())
 		at = newest
 		if !ok {
 			s.checkStreams(ctx, at)

@@ -20,6 +20,7 @@ const pruneRetry = time.Second
 func (s *Server) prune(ctx context.Context) error {
 	at := s.state.Snapshot()
 	pending := everyNode(at)
+	kinds := []state.Kind{state.Nodes.Kind(), state.Revocations.Kind()}
 	led := true
 	for {
 		leads := s.config.leads()
@@ -52,9 +53,9 @@ func (s *Server) prune(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-again:
-		case <-s.state.Changed(at):
+		case <-s.state.ChangedIn(at, kinds...):
 		}
-		newest, changes, ok := s.state.Changes(at)
+		newest, changes, ok := s.state.ChangesIn(at, kinds...)
 		at = newest
 		if !ok {
 			pending = everyNode(newest)

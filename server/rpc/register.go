@@ -141,11 +141,7 @@ func checkRoom(snapshot *state.Snapshot, node string, sent map[catalog.InstanceK
 		return nil
 	}
 
-	count -= len(namedInstances(snapshot, node, removed, nil))
-	for range snapshot.InstancesOn(node) {
-		count++
-	}
-
+	count += snapshot.CountInstancesOn(node) - len(namedInstances(snapshot, node, removed, nil))
 	if count > maxRegistrations {
 		return tooManyInstances(node, count)
 	}

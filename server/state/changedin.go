@@ -23,6 +23,29 @@ func (s *State) ChangedIn(after *Snapshot, kinds ...Kind) <-chan struct{} {
 	return s.waiting[i].changed
 }
 
+// ChangesIn is like Changes, but reports only the given tables, in no particular order. Commits to other tables never make after too old.
+func (s *State) ChangesIn(after *Snapshot, kinds ...Kind) (newest *Snapshot, changes []Change, complete bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	newest = s.current.Load()
+	if s.reset > after.serial || slices.ContainsFunc(kinds, func(k Kind) bool { return s.history.dropped[k] > after.serial }) {
+		return newest, nil, false
+	}
+
+	seen := map[Change]bool{}
+
+	for i := len(s.history.steps) - 1; i >= 0 && s.history.at(i).serial > after.serial; i-- {
+		for _, c := range s.history.at(i).changes {
+			if slices.Contains(kinds, c.Kind) && !seen[c] {
+				changes, seen[c] = append(changes, c), true
+			}
+		}
+	}
+
+	return newest, changes, true
+}
+
 func closed() <-chan struct{} {
 	c := make(chan struct{})
 	close(c)

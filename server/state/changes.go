@@ -15,6 +15,7 @@ const historySteps = 256
 // step is the difference between two consecutive snapshots.
 type step struct {
 	from, to catalog.Position
+	serial   uint64 // of the later snapshot
 	changes  []Change
 	reset    bool
 }
@@ -23,12 +24,17 @@ type step struct {
 type history struct {
 	steps []step
 	next  int
+	// dropped has, for each table, the serial of the last step that changed it and no longer fits.
+	dropped map[Kind]uint64
 }
 
 func (h *history) add(s step) {
 	if len(h.steps) < historySteps {
 		h.steps = append(h.steps, s)
 		return
+	}
+	for _, c := range h.steps[h.next].changes {
+		h.dropped[c.Kind] = h.steps[h.next].serial
 	}
 	h.steps[h.next] = s
 	h.next = (h.next + 1) % historySteps

@@ -65,7 +65,7 @@ func (tx *Tx) CheckQuotas() error {
 	}
 	claims := map[string]bool{}
 	for _, c := range slices.SortedFunc(maps.Keys(delta.counters), func(a, b counter) int { return cmp.Compare(a.path(), b.path()) }) {
-		if delta.counters[c] <= 0 || c.quota == intentionBytes {
+		if delta.counters[c] <= 0 || c.quota == intentionBytes || c.quota == nodeInstances {
 			continue
 		}
 		namespace, _ := Namespaces.Get(tx.Peek(), c.namespace)

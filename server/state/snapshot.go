@@ -38,6 +38,8 @@ type Problem struct {
 const (
 	indexNode    = "\x00on"
 	indexTrouble = "\x00trouble"
+	indexAbout   = "\x00about"
+	indexVirtual = "\x00virtual"
 	indexSource  = "\x00from"
 	indexTarget  = "\x00ref"
 	indexEgress  = "\x00egress"
@@ -77,6 +79,17 @@ func (s *Snapshot) InstancesOn(node string) iter.Seq2[catalog.InstanceKey, Recor
 // TroubledBy yields the nodes that report a problem with a service, sorted by name.
 func (s *Snapshot) TroubledBy(service catalog.Name) iter.Seq2[string, Record[catalog.NodeStatus]] {
 	return tableImpl(NodeStatuses).under(s, joinPath(indexTrouble, service.Namespace, service.Name)+"/")
+}
+
+// ReportingOn yields the nodes whose agents have reported a problem with another node, sorted by name.
+func (s *Snapshot) ReportingOn(node string) iter.Seq2[string, Record[catalog.Node]] {
+	return func(yield func(string, Record[catalog.Node]) bool) {
+		for name := range tableImpl(NodeStatuses).under(s, joinPath(indexAbout, node)+"/") {
+			if rec, ok := Nodes.Get(s, name); ok && !yield(name, rec) {
+				return
+			}
+		}
+	}
 }
 
 // Runs reports whether an instance of the service is registered on the node, and not excluded from the mesh.
@@ -243,9 +256,21 @@ func (s *Snapshot) stored(key string) (raw []byte, revision uint64, exists bool)
 
 func (e *entry[K, V]) pair() (raw []byte, revision uint64) { return e.Raw, e.Revision }
 
-// NodesOf returns the nodes that run a service.
+// NodesOf returns the nodes that run a service. If its name is "*", it returns the nodes that have any instance in its namespace.
 func NodesOf(snapshot *Snapshot, service catalog.Name) map[string]bool {
 	nodes := make(map[string]bool)
+
+	if service.Name == anyName {
+		for node := range snapshot.children(indexNode + "/") {
+			for key := range tableImpl(Instances).under(snapshot, node+encodeSegment(service.Namespace)+"/") {
+				nodes[key.Node] = true
+				break
+			}
+		}
+
+		return nodes
+	}
+
 	for key := range snapshot.InstancesOf(service) {
 		nodes[key.Node] = true
 	}

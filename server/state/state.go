@@ -57,7 +57,7 @@ type State struct {
 func New(engine store.Engine, log *slog.Logger) *State {
 	s := &State{
 		engine: engine, log: log, ready: make(chan struct{}), editing: make(chan struct{}, 1), claiming: make(chan struct{}, 1),
-		past: make(map[string]bool), written: make(map[Kind]uint64),
+		past: make(map[string]bool), written: make(map[Kind]uint64), history: history{dropped: make(map[Kind]uint64)},
 	}
 	s.current.Store(newSnapshot(store.Position{}))
 	return s
@@ -87,7 +87,7 @@ func (s *State) publish(batch store.Batch) {
 		s.past[old.position.Generation] = true
 	}
 	delete(s.past, next.position.Generation)
-	by := step{from: old.position, to: next.position, changes: changes, reset: batch.Reset}
+	by := step{from: old.position, to: next.position, serial: next.serial, changes: changes, reset: batch.Reset}
 	s.history.add(by)
 	s.current.Store(next)
 	s.wake(next, by)

@@ -112,6 +112,9 @@ var (
 				if n, err := catalog.ParseName(p.Service); err == nil {
 					keys = append(keys, joinPath(indexTrouble, n.Namespace, n.Name, node))
 				}
+				if p.Node != "" {
+					keys = append(keys, joinPath(indexAbout, p.Node, node))
+				}
 			}
 			return append(keys, advertisedKeys(node, st)...)
 		},

@@ -27,6 +27,12 @@ func (s *Snapshot) usage(c counter) int {
 	return n
 }
 
+// nodeInstances marks the counters that are kept for each node instead of each namespace.
+var nodeInstances = &quota{noun: "instances on the node"}
+
+// CountInstancesOn returns how many instances InstancesOn yields, without reading them.
+func (s *Snapshot) CountInstancesOn(node string) int { return s.usage(counter{node, nodeInstances}) }
+
 // A usageDelta adds up how some writes change the counters. The zero value is ready to use.
 type usageDelta struct {
 	counters map[counter]int
@@ -52,6 +58,9 @@ func (d *usageDelta) add(c counter, record any, sign int) {
 	}
 	if intention, ok := record.(*intentionEntry); ok {
 		d.counters[sizeCounter(destinationOf(intention.key))] += sign * len(intention.Raw)
+	}
+	if instance, ok := record.(*entry[catalog.InstanceKey, catalog.Instance]); ok && instance.Err == nil {
+		d.counters[counter{instance.key.Node, nodeInstances}] += sign
 	}
 	switch spec := e.spec().(type) {
 	case *catalog.Instance, *catalog.Service: // the bulk of the state, and without expressions

@@ -2,6 +2,7 @@ package state
 
 import (
 	"cmp"
+	"iter"
 	"net/netip"
 	"time"
 
@@ -29,8 +30,19 @@ var (
 			return netip.ParseAddr(s[0])
 		},
 		read: lenient[netip.Addr, VirtualAddress],
+		also: func(address netip.Addr, a VirtualAddress) []string {
+			if !a.Released.IsZero() {
+				return nil
+			}
+			return []string{joinPath(indexVirtual, a.Owner().String(), address.String())}
+		},
 	})
 )
+
+// AddressesOf yields the virtual addresses that an owner uses, in key order. It has several only while it is being renumbered.
+func (s *Snapshot) AddressesOf(owner AddressOwner) iter.Seq2[netip.Addr, Record[VirtualAddress]] {
+	return tableImpl(VirtualAddresses).under(s, joinPath(indexVirtual, owner.String())+"/")
+}
 
 // AddressPool is the allocation state of virtual addresses.
 type AddressPool struct {
