@@ -40,9 +40,10 @@ type follower struct {
 func Lead(ctx context.Context, st *state.State, log *slog.Logger) error {
 	f := &follower{state: st, log: log, unsettled: map[catalog.Name]time.Time{}}
 	at := st.Snapshot()
+	kinds := []state.Kind{state.Instances.Kind(), state.ImplicitServices.Kind()}
 	var swept time.Time
 	for retry.Sleep(ctx, roundGap) {
-		newest, changes, complete := st.Changes(at)
+		newest, changes, complete := st.ChangesIn(at, kinds...)
 		if at = newest; !complete || time.Since(swept) >= sweepInterval {
 			f.sweep(ctx, at)
 			f.sweepOwners(ctx)
@@ -57,7 +58,7 @@ func Lead(ctx context.Context, st *state.State, log *slog.Logger) error {
 		select {
 		case <-ctx.Done():
 		case <-time.After(wait):
-		case <-st.ChangedIn(at, state.Instances.Kind(), state.ImplicitServices.Kind()):
+		case <-st.ChangedIn(at, kinds...):
 		}
 	}
 	return nil
@@ -220,24 +221,10 @@ func IsBackend(s *state.Snapshot, name catalog.Name) bool {
 	})
 }
 
-// Addressed returns the absent services that keep their virtual addresses.
-func Addressed(s *state.Snapshot) (names []catalog.Name) {
-	count := map[string]int{}
-	for name, rec := range state.ImplicitServices.All(s) {
-		if _, exists := state.Services.Get(s, name); !exists && len(rec.Value.Spec.Ports) > 0 && count[name.Namespace] < MaxAbsent {
-			count[name.Namespace]++
-			names = append(names, name)
-		}
-	}
-	return names
-}
-
 // ForgetNamespace drops the absent services of a namespace that the transaction deletes, so that its next owner inherits nothing.
 func ForgetNamespace(tx *state.Tx, namespace string) {
-	for name := range state.ImplicitServices.All(tx) {
-		if name.Namespace == namespace {
-			state.ImplicitServices.Delete(tx, name)
-			ForgetOwner(tx, name)
-		}
+	for name := range state.ImplicitServices.Covered(tx, catalog.Name{Namespace: namespace, Name: "*"}) {
+		state.ImplicitServices.Delete(tx, name)
+		ForgetOwner(tx, name)
 	}
 }

@@ -234,9 +234,6 @@ func TestRemoval(t *testing.T) {
 		c.want("web:http", "web:http")
 		<-time.After(shape.EmptyGrace)
 		c.want("absent", "web:http")
-		if got := shape.Addressed(c.state.Snapshot()); !slices.Equal(got, []catalog.Name{api()}) {
-			c.Errorf("the virtual address is kept for %v", got)
-		}
 		<-time.After(shape.Memory + time.Hour)
 		c.want("absent", "")
 	})

@@ -25,15 +25,40 @@ type ledger struct {
 	cluster   string
 	pool      state.AddressPool
 	addresses map[netip.Addr]state.VirtualAddress // an unreadable record has no service
+	// unsaved has the addresses whose stored records may differ.
+	unsaved map[netip.Addr]bool
+
+	// owned has the addresses inside the range, in use or released, by service and selector. sweep builds it, and shares.
+	owned  map[state.ImportKey]map[string]netip.Addr
+	shares addressShares
 }
 
 func read(s *state.Snapshot) *ledger {
 	pool, _ := state.AddressPools.Get(s, state.Singleton{})
-	l := &ledger{cluster: s.ClusterID(), pool: pool.Value, addresses: map[netip.Addr]state.VirtualAddress{}}
+	l := &ledger{cluster: s.ClusterID(), pool: pool.Value, addresses: map[netip.Addr]state.VirtualAddress{}, unsaved: map[netip.Addr]bool{}}
 	for address, rec := range state.VirtualAddresses.All(s) {
 		l.addresses[address] = rec.Value
 	}
 	return l
+}
+
+// matches reports whether an address is stored as the ledger has it.
+func (l *ledger) matches(s *state.Snapshot, address netip.Addr) bool {
+	rec, stored := state.VirtualAddresses.Get(s, address)
+	a, known := l.addresses[address]
+
+	return stored == known && rec.Value == a
+}
+
+// agrees reports whether the ledger is still valid after some changes. It isn't if the ranges have changed, or another leader has written.
+func (l *ledger) agrees(s *state.Snapshot, changes []state.Change) bool {
+	pool, _ := state.AddressPools.Get(s, state.Singleton{})
+	wanted, _ := state.WantedRanges.Get(s, state.Singleton{})
+
+	return pool.Value == l.pool && wanted.Value == l.pool.Ranges && !slices.ContainsFunc(changes, func(c state.Change) bool {
+		address, ok := state.VirtualAddresses.Key(c)
+		return ok && !l.matches(s, address)
+	})
 }
 
 // enter moves the ledger to a new store generation. before is this server's previous ledger, or nil.
@@ -41,8 +66,8 @@ func (l *ledger) enter(generation string, before *ledger, now time.Time) {
 	switch {
 	case l.pool.Generation == generation:
 	case before != nil && before.cluster == l.cluster:
-		for address := range l.addresses {
-			l.release(address, now)
+		for address, a := range l.addresses {
+			l.addresses[address] = released(a, now)
 		}
 		maps.Copy(l.addresses, before.addresses)
 		l.pool = before.pool
@@ -52,49 +77,95 @@ func (l *ledger) enter(generation string, before *ledger, now time.Time) {
 	l.pool.Generation = generation
 }
 
-func (l *ledger) release(address netip.Addr, now time.Time) {
-	if a := l.addresses[address]; a.Released.IsZero() && !a.Owner().Service.IsZero() {
+// released returns the record of an address that is no longer in use.
+func released(a state.VirtualAddress, now time.Time) state.VirtualAddress {
+	if a.Released.IsZero() && !a.Owner().Service.IsZero() {
 		a.Released = now
-		l.addresses[address] = a
+	}
+	return a
+}
+
+// unsure reports whether addresses whose assignments were lost in a restore may still be in use.
+func (l *ledger) unsure(now time.Time) bool { return now.Before(l.pool.Restored.Add(Hold)) }
+
+func serviceOf(owner state.AddressOwner) state.ImportKey {
+	return state.ImportKey{Peer: owner.Peer, Service: owner.Service}
+}
+
+// sweep builds the indexes. It frees the addresses whose hold has expired, and releases duplicates and addresses outside the range.
+func (l *ledger) sweep(now time.Time) {
+	all := l.addresses
+	l.addresses, l.owned, l.shares = map[netip.Addr]state.VirtualAddress{}, map[state.ImportKey]map[string]netip.Addr{}, newShares(l.pool.Ranges.IPv4)
+
+	for _, address := range slices.SortedFunc(maps.Keys(all), netip.Addr.Compare) {
+		switch a := all[address]; {
+		case !a.Released.IsZero() && !l.unsure(now) && now.Sub(a.Released) > Hold:
+			l.unsaved[address] = true
+		case l.inUse(a.Owner()), !l.pool.Ranges.IPv4.Contains(address):
+			l.set(address, released(a, now))
+		default:
+			l.set(address, a)
+		}
 	}
 }
 
-// assign gives each of the owners one address, in order, and releases all others. It returns the
-// services for which none is free.
-func (l *ledger) assign(owners []state.AddressOwner, now time.Time) (without []catalog.Name) {
-	unsure := now.Before(l.pool.Restored.Add(Hold))
-	waiting, held := make(map[state.AddressOwner]bool, len(owners)), map[state.AddressOwner]netip.Addr{}
-	for _, owner := range owners {
-		waiting[owner] = true
-	}
-	for _, address := range slices.SortedFunc(maps.Keys(l.addresses), netip.Addr.Compare) {
-		a, inside := l.addresses[address], l.pool.Ranges.IPv4.Contains(address)
-		switch {
-		case a.Released.IsZero() && inside && waiting[a.Owner()]:
-			delete(waiting, a.Owner())
-		case a.Released.IsZero():
-			l.release(address, now)
-		case !unsure && now.Sub(a.Released) > Hold:
-			delete(l.addresses, address)
-		case inside:
-			held[a.Owner()] = address
+// inUse reports whether an owner has an address in the range that isn't released.
+func (l *ledger) inUse(owner state.AddressOwner) bool {
+	address, ok := l.owned[serviceOf(owner)][owner.Selector]
+	return ok && l.addresses[address].Released.IsZero()
+}
+
+// set stores the record of a free address, or a new record for the same owner.
+func (l *ledger) set(address netip.Addr, a state.VirtualAddress) {
+	if owner := a.Owner(); l.pool.Ranges.IPv4.Contains(address) {
+		if old, ok := l.addresses[address]; ok {
+			l.shares.count(old, -1)
+		}
+
+		l.shares.count(a, +1)
+
+		if l.owned[serviceOf(owner)] == nil {
+			l.owned[serviceOf(owner)] = map[string]netip.Addr{}
+		}
+		if !l.inUse(owner) {
+			l.owned[serviceOf(owner)][owner.Selector] = address
 		}
 	}
-	shares, exhausted := l.shares(), false
+
+	l.addresses[address], l.unsaved[address] = a, true
+}
+
+// assign gives each of the owners one address, in order, and releases all other addresses of the services. It returns the
+// services for which none is free.
+func (l *ledger) assign(services []state.ImportKey, owners []state.AddressOwner, now time.Time) (without []catalog.Name) {
+	wanted := make(map[state.AddressOwner]bool, len(owners))
 	for _, owner := range owners {
-		if !waiting[owner] {
+		wanted[owner] = true
+	}
+
+	for _, service := range services {
+		for _, address := range l.owned[service] {
+			if a := l.addresses[address]; !wanted[a.Owner()] {
+				l.set(address, released(a, now))
+			}
+		}
+	}
+
+	unsure, exhausted := l.unsure(now), false
+	for _, owner := range owners {
+		if l.inUse(owner) {
 			continue
 		}
-		address, ok := held[owner]
+		address, ok := l.owned[serviceOf(owner)][owner.Selector]
 		// Subsets, instances and imports must not use up a small range, or its reserve, before the services that come later.
 		essential := owner.Selector == "" && owner.Peer == ""
-		fits := essential || len(l.addresses) < shares.size/3
-		if !ok && !exhausted && fits && shares.admits(owner, unsure) {
+		fits := essential || len(l.addresses) < l.shares.size/3
+		if !ok && !exhausted && fits && l.shares.admits(owner, unsure) {
 			address, ok = l.free(owner, unsure)
 			exhausted = !ok
 		}
 		if ok {
-			l.addresses[address] = owner.Record()
+			l.set(address, owner.Record())
 		} else if essential {
 			without = append(without, owner.Service)
 		}
@@ -106,47 +177,42 @@ func (l *ledger) assign(owners []state.AddressOwner, now time.Time) (without []c
 // bounds the services that exist, but not the addresses that deleted ones still hold.
 type addressShares struct {
 	size, used int
-	held       map[string]int
-	imported   map[string]int  // by peer mesh
-	churning   map[string]bool // the namespaces that hold released addresses
+	held       map[string]int // by namespace
+	released   map[string]int // the part of held that isn't in use
+	imported   map[string]int // by peer mesh
 }
 
-func (l *ledger) shares() *addressShares {
+func newShares(ipv4 netip.Prefix) addressShares {
 	const usable, withoutHeadroom = 3, 4 // quarters of the range, and fifths of those
-	s := &addressShares{size: usable << (30 - l.pool.Ranges.IPv4.Bits()) * withoutHeadroom / 5, held: map[string]int{}, imported: map[string]int{}, churning: map[string]bool{}}
-	for address, a := range l.addresses {
-		switch {
-		case !l.pool.Ranges.IPv4.Contains(address):
-		case a.Import.Peer != "":
-			s.used++
-			s.imported[a.Import.Peer]++
-		default:
-			namespace := a.Owner().Service.Namespace
-			s.used++
-			s.held[namespace]++
-			s.churning[namespace] = s.churning[namespace] || !a.Released.IsZero()
-		}
-	}
-	return s
+	return addressShares{size: usable << (30 - ipv4.Bits()) * withoutHeadroom / 5, held: map[string]int{}, released: map[string]int{}, imported: map[string]int{}}
 }
 
-// admits counts another address for owner, unless its namespace or peer mesh has its share. Namespaces have no shares of the reserve.
+// count adds an address to the shares, or removes it if sign is -1.
+func (s *addressShares) count(a state.VirtualAddress, sign int) {
+	s.used += sign
+
+	owner := a.Owner()
+	if owner.Peer != "" {
+		s.imported[owner.Peer] += sign
+		return
+	}
+
+	s.held[owner.Service.Namespace] += sign
+	if !a.Released.IsZero() {
+		s.released[owner.Service.Namespace] += sign
+	}
+}
+
+// admits reports whether owner may get another address. It may not if its peer mesh has its share, or if its namespace holds released
+// addresses and the rest is needed for other namespaces. Namespaces have no shares of the reserve.
 func (s *addressShares) admits(owner state.AddressOwner, reserve bool) bool {
-	if owner.Peer == "" {
-		return reserve || s.take(owner.Service.Namespace)
+	if owner.Peer != "" {
+		return s.imported[owner.Peer] < maxPerPeer
 	}
-	s.imported[owner.Peer]++
-	return s.imported[owner.Peer] <= maxPerPeer
-}
 
-// take counts another address of a namespace, unless the rest is needed for other namespaces.
-func (s *addressShares) take(namespace string) bool {
-	if s.churning[namespace] && len(s.held) > 1 && !fair.Admits(s.held[namespace], s.used, s.size) {
-		return false
-	}
-	s.used++
-	s.held[namespace]++
-	return true
+	namespace := owner.Service.Namespace
+
+	return reserve || s.released[namespace] == 0 || len(s.held) == 1 || fair.Admits(s.held[namespace], s.used, s.size)
 }
 
 // free returns the first free address, starting at the hash of owner. If reserve is set, it allocates from the last quarter of the range,

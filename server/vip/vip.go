@@ -3,22 +3,23 @@
 package vip
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
+	"maps"
 	"net/netip"
 	"slices"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/retry"
-	"github.com/meshd/meshd/server/shape"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
 )
 
 const (
-	// roundGap is the minimum time between rounds, each of which reads all services.
+	// roundGap is the minimum time between rounds.
 	roundGap   = 50 * time.Millisecond
 	retryAfter = time.Second
 	// sweepInterval is how often addresses whose hold has expired are freed.
@@ -27,120 +28,134 @@ const (
 
 var errConcurrentWrite = errors.New("the state was modified concurrently")
 
-// allocator assigns addresses during one leadership term.
+// allocator assigns addresses during one leadership term. A round reconsiders only the services that have changed since the last one.
 type allocator struct {
 	state *state.State
 	log   *slog.Logger
-	known *ledger // includes every address that may have been written
-	// selected is the result of selections in the last round.
-	selected []state.AddressOwner
-	without  int // number of services without an address
+
+	known *ledger         // includes every address that may have been written
+	at    *state.Snapshot // that the last round read
+	// loaded is false if the next round must read the ledger, and reconsider all services.
+	loaded  bool
+	absent  absentServices
+	without []catalog.Name // the services for which no address was free
 }
 
 // Lead reconciles the addresses with the services until ctx is done. Only the leader runs it.
 func Lead(ctx context.Context, st *state.State, log *slog.Logger) error {
-	a := &allocator{state: st, log: log}
+	a := &allocator{state: st, log: log, at: st.Snapshot()}
+
+	sweep := time.NewTicker(sweepInterval)
+	defer sweep.Stop()
+
 	for retry.Sleep(ctx, roundGap) {
-		s := st.Snapshot()
-		if err := a.round(ctx); err == nil {
-			a.await(ctx, s)
-		} else if !errors.Is(err, errConcurrentWrite) && retry.Sleep(ctx, retryAfter) {
-			log.WarnContext(ctx, "failed to store virtual addresses; retrying", slog.Any("error", err))
+		if err := a.round(ctx); err != nil {
+			a.loaded = false
+			if !errors.Is(err, errConcurrentWrite) && retry.Sleep(ctx, retryAfter) {
+				log.WarnContext(ctx, "failed to store virtual addresses; retrying", slog.Any("error", err))
+			}
+
+			continue
+		}
+
+		select {
+		case <-ctx.Done():
+		case <-sweep.C:
+			a.loaded = false
+		case <-st.ChangedIn(a.at, inputs()...):
 		}
 	}
+
 	return nil
 }
 
-// await blocks until there may be new work since snapshot s.
-func (a *allocator) await(ctx context.Context, s *state.Snapshot) {
-	sweep := time.After(sweepInterval)
-	changed := a.state.ChangedIn(s, state.Services.Kind(), state.ImplicitServices.Kind(), state.WantedRanges.Kind(), state.VirtualAddresses.Kind())
-	for { // instances change often, and rarely need a round
-		seen, kinds := a.state.Snapshot(), []state.Kind{state.ServicePolicies.Kind(), state.Imports.Kind()}
-		selected, followsInstances := selections(seen)
-		if !slices.Equal(selected, a.selected) {
-			return
-		}
-		if followsInstances {
-			kinds = append(kinds, state.Instances.Kind())
-		}
-		select {
-		case <-ctx.Done():
-			return
-		case <-sweep:
-			return
-		case <-changed:
-			return
-		case <-a.state.ChangedIn(seen, kinds...):
-			retry.Sleep(ctx, roundGap)
-		}
+// inputs returns the tables that the addresses depend on.
+func inputs() []state.Kind {
+	return []state.Kind{
+		state.Services.Kind(), state.ImplicitServices.Kind(), state.ServicePolicies.Kind(), state.Instances.Kind(), state.Imports.Kind(),
+		state.WantedRanges.Kind(), state.AddressPools.Kind(), state.VirtualAddresses.Kind(),
 	}
 }
 
 func (a *allocator) round(ctx context.Context) error {
-	a.selected, _ = selections(a.state.Snapshot())
-	if state.WantedRanges.Len(a.state.Snapshot()) == 0 {
+	s, changes, complete := a.state.ChangesIn(a.at, inputs()...)
+	a.at = s
+
+	if state.WantedRanges.Len(s) == 0 {
+		a.loaded = false
 		return nil
 	}
+
+	services := affected(s, changes)
+
+	if !a.loaded || !complete || !a.known.agrees(s, changes) {
+		if err := a.load(ctx); err != nil {
+			return err
+		}
+
+		services = slices.AppendSeq(allServices(a.at), maps.Keys(a.known.owned))
+	}
+
+	if len(services) > 0 {
+		a.assign(ctx, services)
+	}
+
+	return a.write(ctx, a.at, a.known)
+}
+
+// load replaces the ledger with the latest stored one.
+func (a *allocator) load(ctx context.Context) error {
 	s, err := a.state.Fresh(ctx)
 	if err != nil {
 		return err
 	}
+
 	wanted, _ := state.WantedRanges.Get(s, state.Singleton{})
 	if err := (Config{IPv4: wanted.Value.IPv4.String(), IPv6: wanted.Value.IPv6.String()}).Validate(); err != nil {
 		return err
 	}
+
 	now, l := time.Now().UTC(), read(s)
 	l.enter(s.Position().Generation, a.known, now)
+
 	if old := l.pool.Ranges; old.IPv4.IsValid() && old != wanted.Value {
 		a.log.WarnContext(ctx, "the virtual address ranges changed; services outside the new ranges get new addresses",
 			slog.Any("from", old), slog.Any("to", wanted.Value))
 	}
+
 	l.pool.Ranges = wanted.Value
-	a.selected, _ = selections(s)
-	without := l.assign(owners(s, a.selected), now)
-	if len(without) > a.without {
-		a.log.ErrorContext(ctx, "no virtual addresses are left; set virtual_addresses.ipv4 to a larger range",
-			slog.Any("range", l.pool.Ranges.IPv4), slog.Int("services", len(without)), slog.Any("first", without[0]))
-	}
-	a.known, a.without = l, len(without)
-	return a.write(ctx, s, l)
+	l.sweep(now)
+	a.known, a.at, a.loaded, a.absent = l, s, true, absentServices{}
+
+	return nil
 }
 
-// owners returns everything that needs an address: first the services, and then their selections and the imported services.
-func owners(s *state.Snapshot, selected []state.AddressOwner) (all []state.AddressOwner) {
-	var services []catalog.Name
-	for name, rec := range state.Services.All(s) {
-		if len(rec.Value.Ports) > 0 || rec.Err != nil {
-			services = append(services, name)
-		}
+// assign updates the ledger for some services, and for those that are waiting for an address.
+func (a *allocator) assign(ctx context.Context, services []state.ImportKey) {
+	for _, name := range a.without {
+		services = append(services, state.ImportKey{Service: name})
 	}
-	addressed := map[catalog.Name]bool{}
-	for _, name := range append(services, shape.Addressed(s)...) {
-		all, addressed[name] = append(all, state.AddressOwner{Service: name}), true
+
+	slices.SortFunc(services, func(x, y state.ImportKey) int {
+		return cmp.Or(cmp.Compare(x.Peer, y.Peer), x.Service.Compare(y.Service))
+	})
+	services = slices.Compact(services)
+
+	without := a.known.assign(services, owners(a.at, services, a.absent), time.Now().UTC())
+	if len(without) > len(a.without) {
+		a.log.ErrorContext(ctx, "no virtual addresses are left; set virtual_addresses.ipv4 to a larger range",
+			slog.Any("range", a.known.pool.Ranges.IPv4), slog.Int("services", len(without)), slog.Any("first", without[0]))
 	}
-	for _, owner := range selected {
-		if addressed[owner.Service] || owner.Peer != "" {
-			all = append(all, owner)
-		}
-	}
-	return all
+
+	a.without = without
 }
 
 // write stores the differences between a ledger and a snapshot. The pool is written last, because after a restore, nothing is published to
 // hosts until then.
 func (a *allocator) write(ctx context.Context, s *state.Snapshot, l *ledger) error {
-	var changed []netip.Addr
-	for address, rec := range state.VirtualAddresses.All(s) {
-		if now, ok := l.addresses[address]; !ok || now != rec.Value {
-			changed = append(changed, address)
-		}
-	}
-	for address := range l.addresses {
-		if _, ok := state.VirtualAddresses.Get(s, address); !ok {
-			changed = append(changed, address)
-		}
-	}
+	changed := slices.DeleteFunc(slices.Collect(maps.Keys(l.unsaved)), func(address netip.Addr) bool { return l.matches(s, address) })
+	l.unsaved = map[netip.Addr]bool{}
+
 	update := func(fill func(*state.Tx) error) error {
 		_, err := a.state.Update(ctx, func(tx *state.Tx) error {
 			if tx.Snapshot().Position().Generation != l.pool.Generation {
