@@ -2,6 +2,7 @@ package topic
 
 import (
 	"encoding/json"
+	"slices"
 	"strconv"
 	"sync"
 
@@ -37,8 +38,44 @@ func (t *directory) addresses() *itemset {
 	return t.set
 }
 
-func changesAddresses(c state.Change) bool {
-	return c.Kind == state.VirtualAddresses.Kind() || c.Kind == state.AddressPools.Kind()
+// touchAddresses applies the changes since a snapshot. mu is held.
+func (t *directory) touchAddresses(from *state.Snapshot, changes []state.Change) {
+	if slices.ContainsFunc(changes, func(c state.Change) bool { return c.Kind == state.AddressPools.Kind() }) {
+		t.fillAddresses()
+		return
+	}
+	if t.set == nil || t.set.get(itemRanges) == nil {
+		return
+	}
+
+	changed := false
+
+	for _, c := range changes {
+		address, ok := state.VirtualAddresses.Key(c)
+		if !ok {
+			continue
+		}
+
+		for _, snapshot := range []*state.Snapshot{from, t.snapshot} {
+			if rec, exists := state.VirtualAddresses.Get(snapshot, address); exists {
+				key, value, revision := t.addressItem(rec.Value.Owner())
+				changed = t.set.sync(key, value, revision, value != nil, t.revision()) || changed
+			}
+		}
+	}
+
+	if changed {
+		t.set.mark()
+	}
+}
+
+// addressItem returns the item for an owner's address. Its value is nil if the owner has none.
+func (t *directory) addressItem(owner state.AddressOwner) (key string, value []byte, revision uint64) {
+	for address, rec := range t.snapshot.AddressesOf(owner) {
+		value, revision = strconv.AppendQuote(nil, address.String()), rec.Revision
+	}
+
+	return owner.String(), value, revision
 }
 
 // fillAddresses publishes the addresses in use. After a restore, it publishes nothing until the leader has reconciled them, and hosts keep
@@ -54,10 +91,8 @@ func (t *directory) fillAddresses() {
 			return
 		}
 		put(itemRanges, ranges, pool.Revision)
-		for address, rec := range state.VirtualAddresses.All(t.snapshot) {
-			if rec.Err == nil && rec.Value.Released.IsZero() {
-				put(rec.Value.Owner().String(), strconv.AppendQuote(nil, address.String()), rec.Revision)
-			}
+		for _, rec := range state.VirtualAddresses.All(t.snapshot) {
+			ifPresent(put)(t.addressItem(rec.Value.Owner()))
 		}
 	})
 }

@@ -35,9 +35,7 @@ func (t *Hub) advance(from *state.Snapshot) *state.Snapshot {
 	t.services.touchShapes(changes)
 	t.touchFacts(changes)
 	t.adoptions.touch(changes)
-	if slices.ContainsFunc(changes, changesAddresses) {
-		t.directory.fillAddresses()
-	}
+	t.directory.touchAddresses(from, changes)
 	t.trust.touchCA(changes)
 	t.access.touchEgress(changes)
 	t.touchPeering(changes)
@@ -92,7 +90,7 @@ func (t *Hub) rebuild(flip bool) {
 func (t *Hub) touch(c state.Change) {
 	if key, ok := state.Instances.Key(c); ok {
 		t.services.syncInstance(key)
-		t.markNode(key.Node) // the node's instances determine which intentions it may see
+		t.markInstance(key)
 		t.nodes.syncExclusion(key)
 	}
 	if service, ok := state.ServiceOwners.Key(c); ok {
@@ -180,17 +178,31 @@ func (t *Hub) markNode(node string) {
 	}
 }
 
+// markInstance schedules the topics whose visibility depends on an instance for re-evaluation; see batcher.visibility. mu is held.
+func (t *Hub) markInstance(key catalog.InstanceKey) {
+	if node, _ := state.Nodes.Get(t.snapshot, key.Node); !node.Value.MayRun(key.Service) {
+		t.markNode(key.Node) // it sees the service's own topics only while the instance remains
+		return
+	}
+
+	for st := range t.streams[key.Node] {
+		for sub := range st.lookups {
+			st.mark(sub)
+		}
+	}
+}
+
 // touchFacts applies changes to the resources that intentions refer to, and the expiry of a namespace's observe mode. mu is held.
 func (t *Hub) touchFacts(changes []state.Change) {
-	var labels, providers []string
+	var targets []state.Target
 	namespaces := map[string]bool{}
 	for _, c := range changes {
 		if name, ok := state.Labels.Key(c); ok {
-			labels = append(labels, name)
+			targets = append(targets, state.Target{Kind: state.TargetLabel, Name: name})
 		} else if name, ok := state.JWTProviders.Key(c); ok {
-			providers = append(providers, name)
+			targets = append(targets, state.Target{Kind: state.TargetProvider, Name: name})
 		} else if name, ok := state.ProviderKeys.Key(c); ok {
-			providers = append(providers, name)
+			targets = append(targets, state.Target{Kind: state.TargetProvider, Name: name})
 		} else if name, ok := state.Namespaces.Key(c); ok {
 			namespaces[name] = true
 		}
@@ -204,17 +216,17 @@ func (t *Hub) touchFacts(changes []state.Change) {
 	for name := range namespaces {
 		t.touchIntention(intentions.Key{DestinationNamespace: name, Destination: "*"}, true)
 	}
-	if len(labels)+len(providers) == 0 {
+	if len(targets) == 0 {
 		return
 	}
 	t.syncGateways()
-	var last intentions.Key // a destination's intentions are adjacent
-	for key, rec := range state.Intentions.All(t.snapshot) {
-		to := intentions.Key{DestinationNamespace: key.DestinationNamespace, Destination: key.Destination}
-		if to != last && (slices.Contains(labels, key.Label()) ||
-			slices.ContainsFunc(rec.Value.Providers(), func(name string) bool { return slices.Contains(providers, name) })) {
-			t.touchIntention(to, true)
-			last = to
+	touched := map[intentions.Key]bool{}
+	for _, target := range targets {
+		for key := range t.snapshot.IntentionsReferringTo(target) {
+			if to := (intentions.Key{DestinationNamespace: key.DestinationNamespace, Destination: key.Destination}); !touched[to] {
+				touched[to] = true
+				t.touchIntention(to, true)
+			}
 		}
 	}
 }

@@ -111,6 +111,7 @@ func (t *Hub) acquire(sub *subscription) {
 		sub.set = obtain(t.adoptions.matched, sub.source, t.adoptions.fillMatched)
 	case topicInstances:
 		sub.set = obtain(t.services.endpoints, sub.destination, t.services.fillEndpoints)
+		sub.stream.lookups[sub] = struct{}{}
 	case topicEgress:
 		if sub.set = t.access.egress; len(sub.set.subs) == 0 {
 			t.access.fillEgress() // likewise
@@ -147,6 +148,7 @@ func obtain[K comparable](sets map[K]*itemset, key K, fill func(K)) *itemset {
 func (t *Hub) release(sub *subscription) {
 	t.follow(sub, nil)
 	delete(sub.set.subs, sub)
+	delete(sub.stream.lookups, sub)
 	if len(sub.set.subs) > 0 {
 		return
 	}

@@ -17,8 +17,9 @@ type Subscriber struct {
 	admitted  func(state.Reader) error
 	agreement Agreement
 
-	// subs is guarded by Hub.mu.
-	subs map[topicKey]*subscription
+	// subs and lookups are guarded by Hub.mu. lookups has the subscriptions to topicInstances.
+	subs    map[topicKey]*subscription
+	lookups map[*subscription]struct{}
 
 	mu    sync.Mutex
 	dirty map[*subscription]struct{}
@@ -41,7 +42,7 @@ type Subscriber struct {
 func NewSubscriber(node string, admitted func(state.Reader) error) *Subscriber {
 	return &Subscriber{
 		node: node, admitted: admitted,
-		subs:  make(map[topicKey]*subscription),
+		subs: make(map[topicKey]*subscription), lookups: make(map[*subscription]struct{}),
 		dirty: make(map[*subscription]struct{}), spare: make(map[*subscription]struct{}),
 		work: make(chan struct{}, 1),
 	}
