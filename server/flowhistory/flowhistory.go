@@ -7,6 +7,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"maps"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -128,13 +129,14 @@ func (m *Memory) recall(ctx context.Context, reader Reader, q tally.Question) (q
 	if err != nil {
 		return query.Recalled{}, flow.Coverage{}, err
 	}
-	return got, m.absorb(reader, q, got), nil
+	return got, m.absorb(reader, q, got, q.Destination), nil
 }
 
-// absorb adds the hosts' calls to the ledger, and removes the rows that the reader may not see from the table.
-func (m *Memory) absorb(reader Reader, q tally.Question, got query.Recalled) flow.Coverage {
+// absorb adds the hosts' calls to the ledger, and removes the rows that the reader may not see from the table. The coverage is for the
+// traffic to the destinations, which q must include.
+func (m *Memory) absorb(reader Reader, q tally.Question, got query.Recalled, destinations ...string) flow.Coverage {
 	hasCalls := (q.By == flow.ByCall || q.By == tally.ByUse) && q.Group == "" // a group's rows may lack their real paths
-	coverage := m.coverage(reader, q, got)
+	coverage := m.coverage(reader, q, got, destinations)
 	for k, v := range got.Table {
 		if onlyTCPCounts := q.By == tally.ByUse && v.Calls() == 0 && !v.TCP.Empty(); hasCalls && !onlyTCPCounts {
 			m.ledger.add(&k, v.Use(), q.Now)
@@ -154,14 +156,14 @@ func (m *Memory) absorb(reader Reader, q tally.Question, got query.Recalled) flo
 const HiddenHost = "a host"
 
 // coverage lists the hosts whose data is missing.
-func (m *Memory) coverage(reader Reader, q tally.Question, got query.Recalled) (c flow.Coverage) {
+func (m *Memory) coverage(reader Reader, q tally.Question, got query.Recalled, destinations []string) (c flow.Coverage) {
 	name := func(node string) string {
 		if reader.Node != nil && !reader.Node(node) {
 			return HiddenHost
 		}
 		return node
 	}
-	missing := m.concerned(q, got.Table)
+	missing := m.concerned(q, got.Table, destinations)
 	for _, node := range got.Spared {
 		delete(missing, node)
 	}
@@ -186,11 +188,15 @@ func (m *Memory) coverage(reader Reader, q tally.Question, got query.Recalled) (
 
 // concerned returns the hosts, connected or not, that run a service named in a query, or a service that recently exchanged traffic with
 // one.
-func (m *Memory) concerned(q tally.Question, table tally.Table) map[string]bool {
+func (m *Memory) concerned(q tally.Question, table tally.Table, destinations []string) map[string]bool {
 	s, nodes := m.cfg.State.Snapshot(), map[string]bool{}
 	source, _ := flow.ParseServices(q.Source) // the window is valid
-	destination, _ := flow.ParseServices(q.Destination)
-	if source.IsZero() && destination.IsZero() {
+	services := map[catalog.Name]bool{source: true}
+	for _, text := range destinations {
+		destination, _ := flow.ParseServices(text)
+		services[destination] = true
+	}
+	if delete(services, catalog.Name{}); len(services) == 0 {
 		for _, node := range state.Leases.Keys(s) {
 			nodes[node] = true
 		}
@@ -203,22 +209,19 @@ func (m *Memory) concerned(q tally.Question, table tally.Table) map[string]bool 
 			}
 		}
 	}
-	services := map[catalog.Name]bool{source: true, destination: true}
 	note := func(p pair) { services[flow.Service(p.source)], services[flow.Service(p.destination)] = true, true }
 	for k := range table {
 		note(pair{k.Source, k.Destination})
 	}
-	m.ledger.between(q.Source, q.Destination, func(p pair, a *account) {
-		if a.use.Last >= q.Since.Add(-flow.CountsKept).Unix() {
-			note(p)
-		}
-	})
-	for pattern := range services {
-		for name := range state.Services.Covered(s, pattern) {
-			for key := range s.InstancesOf(name) {
-				nodes[key.Node] = true
+	for _, destination := range destinations {
+		m.ledger.between(q.Source, destination, func(p pair, a *account) {
+			if a.use.Last >= q.Since.Add(-flow.CountsKept).Unix() {
+				note(p)
 			}
-		}
+		})
+	}
+	for pattern := range services {
+		maps.Copy(nodes, state.NodesOf(s, pattern))
 	}
 	return nodes
 }

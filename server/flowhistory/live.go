@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
 )
@@ -25,10 +26,13 @@ type LivePair struct {
 	Open map[string]uint64
 }
 
-// Live returns the live calls to a destination, which is as in a flow.Query, sorted by destination. The ledger supplies all but the
-// newest ones, so only the hosts that run or call the destination are queried. If that fails or ctx ends, Live returns the error along
-// with what it has.
-func (m *Memory) Live(ctx context.Context, reader Reader, destination string) ([]LivePair, flow.Coverage, error) {
+// maxNamedServices limits the services that Live lists in a query, which every host involved receives.
+const maxNamedServices = 128
+
+// Live returns the live calls to a destination, which is as in a flow.Query, sorted by destination. If the destination is a pattern,
+// services may list the only ones that are needed. The ledger supplies all but the newest calls, so only the hosts that run or call the
+// destination are queried. If that fails or ctx ends, Live returns the error along with what it has.
+func (m *Memory) Live(ctx context.Context, reader Reader, destination string, services []catalog.Name) ([]LivePair, flow.Coverage, error) {
 	now, back := time.Now(), flow.CountsKept
 	if m.learned.Load() {
 		back = ledgerLag
@@ -37,17 +41,25 @@ func (m *Memory) Live(ctx context.Context, reader Reader, destination string) ([
 	q := tally.Ask(flow.Window{By: tally.ByUse, Destination: destination, Since: now.Add(-back)}, now)
 	q.TCP = true
 
+	destinations := []string{destination}
+	if len(services) > 1 && len(services) <= maxNamedServices {
+		q.Services, destinations = services, nil
+		for _, service := range services {
+			destinations = append(destinations, service.String())
+		}
+	}
+
 	if _, err := q.Filter(); err != nil {
 		return nil, flow.Coverage{}, err
 	}
 
 	got, err := m.cfg.Recall(ctx, q)
-	coverage := m.absorb(reader, q, got)
+	coverage := m.absorb(reader, q, got, destinations...)
 
 	live := liveSet{}
 	since := now.Add(-flow.CountsKept).Unix()
 
-	m.ledger.between("", destination, func(p pair, a *account) {
+	addCalls := func(p pair, a *account) {
 		if p.source.IsZero() || !reader.sees(p) {
 			return
 		}
@@ -57,7 +69,12 @@ func (m *Memory) Live(ctx context.Context, reader Reader, destination string) ([
 				live.add(e.key(p).Call, use.Last)
 			}
 		}
-	})
+	}
+
+	for _, one := range destinations {
+		m.ledger.between("", one, addCalls)
+	}
+
 	live.addSessions(got.Table, m.cfg.TrustDomain)
 
 	return live.sorted(), coverage, err

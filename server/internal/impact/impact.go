@@ -114,7 +114,7 @@ func (a *analysis) liveCalls(ctx context.Context) []flowhistory.LivePair {
 		a.doubt("it omits calls between services that you may not read")
 	}
 
-	pairs, coverage, err := a.Flows.Live(ctx, a.reader().WithPeerCalls(a.before, a.TrustDomain), a.scope.destinations.filter())
+	pairs, coverage, err := a.Flows.Live(ctx, a.reader().WithPeerCalls(a.before, a.TrustDomain), a.scope.destinations.filter(), a.scope.destinations.services())
 
 	switch {
 	case err != nil:

@@ -36,6 +36,19 @@ func (p patterns) filter() string {
 	return all.Namespace + "/" + all.Name
 }
 
+// services returns the names, or nil if any has a wildcard.
+func (p patterns) services() (names []catalog.Name) {
+	for name := range p {
+		if name.Name == wildcard {
+			return nil
+		}
+
+		names = append(names, name)
+	}
+
+	return names
+}
+
 // A scope holds what a change may restrict, so that the analysis skips all other calls.
 type scope struct {
 	// destinations are the services whose calls are checked. For those in routes, the check includes routing and instances.

@@ -337,10 +337,12 @@ func (s *Querier) concerned(q flow.Query) map[string]bool {
 	}
 	snapshot := s.config.State.Snapshot()
 	called := s.config.Calls(source, destination, nodes)
-	for _, pattern := range append(slices.Collect(maps.Keys(called)), cmp.Or(destination, source)) {
-		for name := range state.Services.Covered(snapshot, pattern) {
-			maps.Copy(nodes, state.NodesOf(snapshot, name))
-		}
+	if !destination.IsZero() {
+		clear(called) // it covers them
+	}
+	called[cmp.Or(destination, source)] = true
+	for pattern := range called {
+		maps.Copy(nodes, state.NodesOf(snapshot, pattern))
 	}
 	return nodes
 }
