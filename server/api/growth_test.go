@@ -119,6 +119,11 @@ func TestOneResourceCostsTheSameInALargeMesh(t *testing.T) {
 		{"DELETE", intention + "svc-00070x", "", 200},
 		{"PUT", "/v1/instances/default/svc-00070/vm-0007/one/drain", "{}", 200},
 		{"DELETE", "/v1/instances/default/svc-00070/vm-0007/one/drain", "", 200},
+		{"PUT", "/v1/nodes/vm-0007/drain", "{}", 200},
+		{"DELETE", "/v1/nodes/vm-0007/drain", "", 200},
+		{"GET", "/v1/nodes?refers_to=node/vm-0007", "", 200},
+		{"GET", "/v1/intentions?refers_to=label/pci", "", 200},
+		{"GET", "/v1/intentions/history?destination=svc-00070", "", 200},
 		{"PUT", "/v1/namespaces/shop", `{"name":"shop"}`, 200},
 		{"DELETE", "/v1/namespaces/shop", "", 200},
 	}

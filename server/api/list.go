@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/internal/apierr"
 	"github.com/meshd/meshd/server/internal/resource"
+	"github.com/meshd/meshd/server/state"
 )
 
 // maxPage is the maximum page size.
@@ -28,7 +29,15 @@ type listQuery struct {
 }
 
 // listParameters are the valid parameters for a collection. Others are rejected, so that a mistyped filter doesn't list everything.
-var listParameters = []string{"continue", "label", "limit", "max_stale", "namespace", "node", "prefix", "stale", "watch"}
+var listParameters = []string{"continue", "label", "limit", "max_stale", "namespace", "node", "prefix", "refers_to", "stale", "watch"}
+
+// referenceFilters returns the kinds that refers_to accepts in a list of some kind.
+func referenceFilters(listed client.Kind) map[client.Kind]state.Kind {
+	return map[client.Kind]map[client.Kind]state.Kind{
+		client.KindIntention: {client.KindLabel: state.TargetLabel, client.KindJWTProvider: state.TargetProvider},
+		client.KindNode:      {client.KindNode: state.Nodes.Kind()},
+	}[listed]
+}
 
 // checkNames reports unknown query parameters.
 func checkNames(p *catalog.Problems, q url.Values, known []string) {
@@ -53,6 +62,16 @@ func parseListQuery(k resource.Collection, q url.Values) (listQuery, error) {
 	}
 	if out.Node = q.Get("node"); out.Node != "" && k.Kind() != client.KindInstance {
 		p.Add("node", "only instances can be filtered by node")
+	}
+	if text := q.Get("refers_to"); text != "" {
+		kind, name, _ := strings.Cut(text, "/")
+		out.RefersTo = state.Target{Kind: referenceFilters(k.Kind())[client.Kind(kind)], Name: name}
+		switch {
+		case out.RefersTo.Kind == "" || name == "":
+			p.Add("refers_to", "must be label/NAME or jwt_provider/NAME for intentions, or node/NAME for nodes")
+		case out.watch:
+			p.Add("refers_to", "cannot be combined with watch")
+		}
 	}
 	for _, text := range q["label"] {
 		name, value, hasValue := strings.Cut(text, "=")

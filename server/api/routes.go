@@ -89,6 +89,7 @@ func (a *API) routes() []route {
 		// Each alert is visible to callers who may read its subject.
 		{http.MethodGet, "/v1/alerts", acl.Read, acl.Self, nil, a.alerts, operation{
 			summary: "List active alerts, most severe first", answer: client.Alerts{},
+			query: []parameter{{"recent", "In a large mesh, accept a scan that is up to 15 seconds old instead of starting one", boolean}},
 		}},
 		{http.MethodPost, "/v1/alerts/test", acl.Write, acl.Operator, nil, a.testAlerts, operation{
 			summary: "Send a test alert to each receiver", answer: client.Deliveries{}, errors: absent,
@@ -453,6 +454,9 @@ func listParametersOf(k resource.Collection) []parameter {
 	}
 	if k.Kind() == client.KindInstance {
 		out = append(out, parameter{"node", "Filter by node", text})
+	}
+	if referenceFilters(k.Kind()) != nil {
+		out = append(out, parameter{"refers_to", "Filter intentions by label/NAME or jwt_provider/NAME, or nodes by problems with node/NAME", text})
 	}
 	if k.Labeled() {
 		out = append(out, parameter{"label", "Filter by NAME=VALUE, or by NAME to match any value. Can be repeated", texts})

@@ -171,7 +171,7 @@ func (c *Client) List(ctx context.Context, kind Kind, sel Selection) (List, erro
 }
 
 func (s Selection) query() url.Values {
-	q := parameters("namespace", s.Namespace, "prefix", s.Prefix, "node", s.Node)
+	q := parameters("namespace", s.Namespace, "prefix", s.Prefix, "node", s.Node, "refers_to", s.RefersTo)
 	for _, l := range s.Labels {
 		q.Add("label", l)
 	}

@@ -39,6 +39,9 @@ type Selection struct {
 	Prefix string
 	// Node matches the node of instances. Other kinds reject it.
 	Node string
+	// RefersTo matches the intentions that use "label/NAME" or "jwt_provider/NAME", or the nodes that have reported a problem with
+	// "node/NAME". Other kinds, watches and 0.7.0 servers reject it.
+	RefersTo string
 	// Labels are "name=value", or "name" for any value. All must match. Only nodes have labels.
 	Labels []string
 }

@@ -43,7 +43,7 @@ func (w *waiter) afterIndirect(ctx context.Context, a *cli.App, api *client.Clie
 // provider, the gateways that use a changed JWT provider, the services in a changed namespace that is or was in observe mode, and
 // the destinations of changed intentions whose source is a label or whose destination is a wildcard.
 func reach(ctx context.Context, api *client.Client, changes []client.Change) (services []catalog.Name, err error) {
-	var patterns, labels, providers []string
+	var patterns, labels, providers, targets []string
 	for _, c := range changes {
 		var spec struct {
 			Source, Destination string
@@ -52,26 +52,24 @@ func reach(ctx context.Context, api *client.Client, changes []client.Change) (se
 		_, _ = json.Unmarshal(c.Before, &spec), json.Unmarshal(c.After, &spec) // either may be absent
 		switch key, _ := intentions.ParseKey(spec.Source, spec.Destination); {
 		case c.Kind == client.KindLabel:
-			labels = append(labels, intentions.LabelPrefix+c.Name)
+			labels, targets = append(labels, intentions.LabelPrefix+c.Name), append(targets, string(c.Kind)+"/"+c.Name)
 		case c.Kind == client.KindJWTProvider:
-			providers = append(providers, c.Name)
+			providers, targets = append(providers, c.Name), append(targets, string(c.Kind)+"/"+c.Name)
 		case c.Kind == client.KindNamespace && spec.Observe != nil:
 			patterns = append(patterns, c.Name+"/*")
 		case key.Label() != "", key.Destination == "*":
 			patterns = append(patterns, spec.Destination)
 		}
 	}
-	if len(labels)+len(providers) > 0 {
-		list, err := api.List(ctx, client.KindIntention, client.Selection{})
-		if err != nil {
-			return nil, err
-		}
-		for _, item := range list.Items {
-			var i intentions.Intention
-			if json.Unmarshal(item.Spec, &i) == nil && (slices.Contains(labels, i.Source) ||
-				slices.ContainsFunc(i.Providers(), func(name string) bool { return slices.Contains(providers, name) })) {
-				patterns = append(patterns, i.Destination)
-			}
+	items, err := cli.ListReferring(ctx, api, client.KindIntention, targets)
+	if err != nil {
+		return nil, err
+	}
+	for _, item := range items {
+		var i intentions.Intention
+		if json.Unmarshal(item.Spec, &i) == nil && (slices.Contains(labels, i.Source) ||
+			slices.ContainsFunc(i.Providers(), func(name string) bool { return slices.Contains(providers, name) })) {
+			patterns = append(patterns, i.Destination)
 		}
 	}
 	gateways, err := gatewaysOf(ctx, api, providers)

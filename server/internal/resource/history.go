@@ -141,7 +141,11 @@ func visibleNote(c Caller, note string) string {
 
 func (j journal) changes(c Caller, edits []state.Edit, q HistoryQuery) []client.Change {
 	var out []client.Change
+	source, destination := spelledOut(q.Source), spelledOut(q.Destination)
 	for _, e := range edits {
+		if !strings.Contains(e.Key, destination) || !strings.Contains(e.Key, source) { // far cheaper than parsing every key
+			continue
+		}
 		ref, what, err := j.about(e)
 		if err != nil || !q.selects(ref) || !c.may(acl.Read, ACLResource(ref.Kind), what) {
 			continue
@@ -156,6 +160,14 @@ func (j journal) changes(c Caller, edits []state.Edit, q HistoryQuery) []client.
 		out = append(out, change)
 	}
 	return out
+}
+
+// spelledOut returns the service name in a source or destination, which a matching edit's key contains verbatim. It returns "" if there is none.
+func spelledOut(side string) string {
+	if name, err := catalog.ParseName(side); err == nil && catalog.CheckLabel(name.Name) == nil {
+		return name.Name
+	}
+	return ""
 }
 
 // editsAt returns the edits of the latest transaction at a revision. The parts of a large transaction may have their own revisions, each of

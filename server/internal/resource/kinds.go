@@ -1,6 +1,7 @@
 package resource
 
 import (
+	"iter"
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
@@ -43,6 +44,9 @@ func collections(trustDomain string, callers func(catalog.Name) int) []Collectio
 func nodes() Collection {
 	t := byName(client.KindNode, state.Nodes, func(n catalog.Node) string { return n.Name })
 	t.labels = func(n catalog.Node) map[string]string { return n.Labels }
+	t.referring = func(s *state.Snapshot, node state.Target) iter.Seq2[string, state.Record[catalog.Node]] {
+		return s.ReportingOn(node.Name)
+	}
 	t.status = func(s *state.Snapshot, k string) any { return explain.NodeStatus(s, k) }
 	t.touched = func(_ *state.Snapshot, c state.Change) []string {
 		for _, keyOf := range []func(state.Change) (string, bool){state.NodeStatuses.Key, state.Leases.Key, state.NodeDrains.Key} {
@@ -171,8 +175,9 @@ func intentionsOf(trustDomain string) *table[intentions.Key, intentions.Intentio
 			k, err := i.Key()
 			return k.In(trustDomain), err
 		},
-		show:  intentions.Key.String,
-		scope: scopeOfIntention,
+		show:      intentions.Key.String,
+		scope:     scopeOfIntention,
+		referring: (*state.Snapshot).IntentionsReferringTo,
 		beforeWrite: func(tx *state.Tx, who acl.Identity, k intentions.Key, i intentions.Intention) ([]string, error) {
 			if err := exists(tx, who, "destination", k.DestinationNamespace); err != nil {
 				return nil, err

@@ -96,6 +96,8 @@ type table[K comparable, V interface{ Validate() error }] struct {
 	unsettled func(state.Change) bool
 	// onNode yields the resources on a node, in key order. Only instances have it.
 	onNode func(*state.Snapshot, string) iter.Seq2[K, state.Record[V]]
+	// referring yields the resources that refer to a target, in key order. It is nil if lists of the kind have no such filter.
+	referring func(*state.Snapshot, state.Target) iter.Seq2[K, state.Record[V]]
 	// labels returns a spec's labels. It is nil if the kind has none.
 	labels func(V) map[string]string
 	// beforeWrite checks a write, inside its transaction, against the rest of the state and the writer's permissions.
@@ -285,12 +287,19 @@ func (t *table[K, V]) Page(s *state.Snapshot, sel Selection, after []string, lim
 
 // candidates yields the records that an index can't rule out for a selection, in key order. It starts after a key, unless that is nil.
 func (t *table[K, V]) candidates(s *state.Snapshot, sel Selection, after *K) iter.Seq2[K, state.Record[V]] {
-	if sel.Node == "" {
+	var indexed iter.Seq2[K, state.Record[V]]
+
+	switch {
+	case sel.Node != "":
+		indexed = t.onNode(s, sel.Node)
+	case sel.RefersTo != state.Target{}:
+		indexed = t.referring(s, sel.RefersTo)
+	default:
 		return t.table.Select(s, state.Range[K]{Namespaced: len(t.name.Parts()) > 1, Namespace: sel.Namespace, Prefix: sel.Prefix, After: after})
 	}
 
 	return func(yield func(K, state.Record[V]) bool) {
-		for k, rec := range t.onNode(s, sel.Node) {
+		for k, rec := range indexed {
 			if (after == nil || t.table.Path(k) > t.table.Path(*after)) && !yield(k, rec) {
 				return
 			}
@@ -537,7 +546,8 @@ func sumOfStrings(text []byte) (sum uint32) {
 // A Selection filters a list or a watch.
 type Selection struct {
 	Namespace, Prefix string
-	Node              string // only for instances
+	Node              string       // only for instances
+	RefersTo          state.Target // only for pages of intentions and nodes
 	Labels            []LabelFilter
 	// May reports whether the caller may read an item. Nil allows everything.
 	May func(acl.Request) bool

@@ -44,18 +44,19 @@ func routeRows() []row {
 		{do: api("POST /v1/can-i", `"allowed": ?true`).with(`{"verb": "read", "kind": "service", "namespace": "default", "name": "$svc"}`)},
 		{do: api("GET /v1/audit", "allowed")},
 		{do: api("GET /v1/snapshot", "."), whole: true},
-		{do: api("GET /v1/ca", "scale.mesh"), whole: true}, // it reports the first of all certificates to expire
+		{do: api("GET /v1/ca", "scale.mesh"), whole: true}, // it has no filter, and reports the first of all certificates to expire
 		{do: api("GET /v1/ca/roots", "scale.mesh")},
 		{do: api("GET /v1/ca/bundle", "x509-svid")},
 		{do: api("GET /v1/ca/leaves", "$svc"), whole: true},
 		{do: api("GET /v1/imports", `\{`)},
 		{do: api("GET /v1/gateway-certificates", `\{`)},
 		{do: api("GET /v1/references/dangling", `\{`), whole: true},
-		{do: api("GET /v1/search?q=$svc", "$svc"), whole: true},
+		{do: api("GET /v1/search?q=$svc", "$svc"), whole: true}, // it counts the matches of a pattern in every name, tag and address
 
 		{do: api("GET /v1/services?prefix=$svc", "$svc")},
 		{do: api("GET /v1/instances?prefix=$svc", "$instance")},
 		{do: api("GET /v1/instances?node=$node", "$replaced")},
+		{do: api("GET /v1/nodes?refers_to=node/$node", noItems)},
 		{do: api("GET /v1/instances?limit=100", "continue")},
 		{do: api("GET /v1/instances?watch=true", "event: position").streaming(), whole: true},
 		{do: api("GET /v1/instances?watch=true&prefix=$svc", "event: position").streaming()},
@@ -78,7 +79,6 @@ func routeRows() []row {
 		{do: api("GET /v1/intentions/applicable?destination=$svc", "$src")},
 		{do: api("GET /v1/intentions/applicable?source=$src", "$svc")},
 		{
-			whole: true, // it scans the history, which is longer at the large size
 			setup: sequence{addIntention(), deleteIntention()}, do: api("GET /v1/intentions/history?namespace=default&destination=$svc", "$stranger"),
 		},
 		{do: api("GET /v1/intentions/differences", `\{`)},
