@@ -16,7 +16,12 @@ func (t *Transaction) WarnOfDrain(key catalog.InstanceKey) {
 	s := t.tx.Snapshot()
 	statuses := explain.NewStatusReader(s)
 
-	for _, service := range ServicesOn(s, key.Node) {
+	services := []catalog.Name{key.Service}
+	if key.ID == "" {
+		services = ServicesOn(s, key.Node)
+	}
+
+	for _, service := range services {
 		if statuses.Moved(service) {
 			continue
 		}
