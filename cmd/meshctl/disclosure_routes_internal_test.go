@@ -126,6 +126,7 @@ func parameterValues() map[string][]string {
 		"namespace": {"shop", "infra", "hush-namespacf"},
 		"node":      {"shared", "hush-nodf"},
 		"q":         {"hush", "api", "infra", "~."},
+		"refers_to": {"node/shared", "node/hush-nodf", "label/hush-labem"},
 		"since":     {time.Now().Add(-48 * time.Hour).UTC().Format(time.RFC3339)},
 	}
 

@@ -184,6 +184,27 @@ func TestSyncFollowsTheCatalog(t *testing.T) {
 	}
 }
 
+func TestLookupsFollowTheCallersOnANode(t *testing.T) {
+	t.Parallel()
+	c := start(t, rpc.Config{})
+	c.listen()
+
+	leaf := c.join("vm-a", "web")
+	register(t, c.dial(c.join("vm-b", "api")), definition(t, "vm-b", api("api-1"), catalog.HealthPassing))
+
+	a := c.connect(leaf, "s1", &meshpb.Topic{Kind: "instances", Name: "default/api"})
+	a.reach(c.intention("web", "api", intentions.Allow))
+
+	caller := []*meshpb.Registration{definition(t, "vm-a", web("web-1"), catalog.HealthPassing)}
+	for _, registered := range [][]*meshpb.Registration{nil, caller, nil} {
+		a.reach(position(register(t, c.dial(leaf), registered...)))
+
+		if keys := a.keys("instances default/api"); slices.Contains(keys, "instance/vm-b/api-1") != (registered != nil) {
+			t.Errorf("with %d callers, the node has %v", len(registered), keys)
+		}
+	}
+}
+
 func position(r *meshpb.RegisterResponse) catalog.Position {
 	return catalog.Position{Generation: r.GetPosition().GetGeneration(), Revision: r.GetPosition().GetRevision()}
 }
