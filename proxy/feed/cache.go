@@ -77,7 +77,19 @@ func (d *DiskCache) CheckMode() error {
 }
 
 // Plan returns the saved parts. Errors wrap ErrCorrupt, or fs.ErrNotExist if there are none.
-func (d *DiskCache) Plan() ([]proxy.Part, error) { return loadWith(d, planFile, decodePlan) }
+func (d *DiskCache) Plan() ([]proxy.Part, error) {
+	parts, _, err := d.loadPlan()
+	return parts, err
+}
+
+// loadPlan is like Plan, and also returns the size of an unreadable last change. See decodePlan.
+func (d *DiskCache) loadPlan() (parts []proxy.Part, ignored int, err error) {
+	parts, err = loadWith(d, planFile, func(data []byte) (parts []proxy.Part, err error) {
+		parts, ignored, err = decodePlan(data)
+		return parts, err
+	})
+	return parts, ignored, err
+}
 
 // Keys returns the keys that SaveKeys wrote. Errors wrap ErrCorrupt, or fs.ErrNotExist if there are none.
 func (d *DiskCache) Keys() ([]Key, error) { return load[Key](d, keysFile) }

@@ -65,13 +65,13 @@ func (d *DiskCache) appendChange(state *planFileState, change planChange) bool {
 }
 
 // decodePlan returns the parts in planFile, with its changes applied. Its last change may be incomplete, because a crash can interrupt
-// the write before the change is confirmed.
-func decodePlan(data []byte) ([]proxy.Part, error) {
+// the write before the change is confirmed. ignored is the size of such a change.
+func decodePlan(data []byte) (_ []proxy.Part, ignored int, _ error) {
 	end := sealedLength(data, 0)
 
 	whole, err := decodeCache[proxy.Part](data[:end])
 	if err != nil || end == len(data) {
-		return whole, err
+		return whole, 0, err
 	}
 
 	parts := delta.Parts{}.With(whole, nil)
@@ -86,16 +86,25 @@ func decodePlan(data []byte) ([]proxy.Part, error) {
 			err = json.Unmarshal(body, &change)
 		}
 
-		if err != nil && bytes.Contains(rest[1:], []byte(changeMagic)) {
-			return nil, fmt.Errorf("a change is damaged: %w", err)
+		if err != nil && !mayBeInterrupted(rest) {
+			return nil, 0, fmt.Errorf("a change is damaged: %w", err)
 		} else if err != nil {
+			ignored = len(rest)
 			break
 		}
 
 		parts, rest = parts.With(change.Put, change.Drop), rest[end:]
 	}
 
-	return parts.All(), nil //nolint:nilerr // an incomplete last change was never confirmed
+	return parts.All(), ignored, nil //nolint:nilerr // an incomplete last change was never confirmed
+}
+
+// mayBeInterrupted reports whether a crash can explain the unreadable end of planFile. It can't if another change follows, or if the
+// JSON is complete and no zeros stand for unwritten blocks.
+func mayBeInterrupted(rest []byte) bool {
+	complete := json.Valid(rest[bytes.LastIndexByte(rest, '\n')+1:]) && !bytes.Contains(rest, []byte{0})
+
+	return !complete && !bytes.Contains(rest[1:], []byte(changeMagic))
 }
 
 // sealedLength returns the length of the checksum line and the JSON at the start of data. The line's newline is searched from an offset.

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"maps"
 	"os"
 	"slices"
 	"sync"
@@ -119,8 +120,10 @@ type Client struct {
 	parts       delta.Parts // of the plan in force
 	config      proxy.Config
 	keys        map[spiffe.ID]clientKey
-	sockets     map[string]*clientSocket
-	running     bool // a plan was applied
+	leaves      []*ca.Leaf // of keys, sorted by identity; never modified
+	sockets     map[string]*os.File
+	own         map[string]bool // the sockets that the agent did not pass
+	running     bool            // a plan was applied
 	alone       bool
 	lastApplied Applied // the last answer
 	shares      savedShares
@@ -142,15 +145,8 @@ type Client struct {
 }
 
 type clientKey struct {
-	leaf    *ca.Leaf
 	hash    string
 	encoded []byte // the Key as JSON, so that a save encodes only new keys
-}
-
-// clientSocket is a listening socket. own says that the agent did not pass it.
-type clientSocket struct {
-	file *os.File
-	own  bool
 }
 
 // NewClient returns a client that does nothing until Run.
@@ -160,13 +156,13 @@ func NewClient(cfg ClientConfig) *Client {
 	}
 	c := &Client{
 		cfg: cfg, session: rand.Text(), reportPending: make(chan struct{}, 1), saver: newPlanSaver(cfg.Cache, cfg.Log),
-		keys: map[spiffe.ID]clientKey{}, sockets: map[string]*clientSocket{}, problemsChanged: make(chan struct{}, 1),
+		keys: map[spiffe.ID]clientKey{}, sockets: map[string]*os.File{}, own: map[string]bool{}, problemsChanged: make(chan struct{}, 1),
 		failed: map[string]string{}, answering: map[uint64]context.CancelFunc{}, pieces: make(chan Answer),
 		pushBacks: make(chan PushBack, maxQueuedPushBacks), closeRequests: make(chan CloseSessions, 1), unsentLosses: lossCounts{},
 	}
 	c.state.To = cmp.Or(cfg.State, Active)
 	for name, file := range cfg.Sockets {
-		c.sockets[name] = &clientSocket{file: file, own: true}
+		c.sockets[name], c.own[name] = file, true
 	}
 	return c
 }
@@ -366,8 +362,8 @@ func (c *Client) attached(ctx context.Context, conn *conn) {
 		c.report(ctx) // the deadline, too
 	}
 	// A restarted agent does not have the sockets that its predecessor passed. They are this process's own until the agent passes them again.
-	for _, s := range c.sockets {
-		s.own = true
+	for name := range c.sockets {
+		c.own[name] = true
 	}
 	c.offer(ctx)
 	c.cfg.Log.LogAttrs(ctx, slog.LevelInfo, "attached to the agent")
@@ -473,18 +469,16 @@ func (c *Client) answer(ctx context.Context, a Applied) {
 }
 
 func (c *Client) update(cfg proxy.Config) Update {
-	u := Update{Config: cfg, Keys: slices.Grow([]*ca.Leaf(nil), len(c.keys)), Sockets: make(map[string]*os.File, len(c.sockets)), Alone: c.alone}
-	for _, k := range c.keys {
-		u.Keys = append(u.Keys, k.leaf)
-	}
-	for name, s := range c.sockets {
-		u.Sockets[name] = s.file
-	}
-	return u
+	return Update{Config: cfg, Keys: c.leaves, Sockets: maps.Clone(c.sockets), Alone: c.alone}
 }
 
 // takeKeys stores the keys that it can parse, and returns an error for the rest.
 func (c *Client) takeKeys(k *Keys) error {
+	leaves := slices.Clone(c.leaves)
+	find := func(id spiffe.ID) (int, bool) {
+		return slices.BinarySearchFunc(leaves, id.String(), func(leaf *ca.Leaf, id string) int { return cmp.Compare(leaf.ID().String(), id) })
+	}
+
 	var errs []error
 	for _, one := range k.Put {
 		leaf, err := one.leaf()
@@ -497,11 +491,20 @@ func (c *Client) takeKeys(k *Keys) error {
 			errs = append(errs, fmt.Errorf("encode the key for %s: %w", one.ID, err))
 			continue
 		}
-		c.keys[one.ID] = clientKey{leaf: leaf, hash: one.hash(), encoded: encoded}
+		c.keys[one.ID] = clientKey{hash: one.hash(), encoded: encoded}
+		if at, found := find(one.ID); found {
+			leaves[at] = leaf
+		} else {
+			leaves = slices.Insert(leaves, at, leaf)
+		}
 	}
 	for _, id := range k.Drop {
 		delete(c.keys, id)
+		if at, found := find(id); found {
+			leaves = slices.Delete(leaves, at, at+1)
+		}
 	}
+	c.leaves = leaves
 	return errors.Join(errs...)
 }
 
@@ -512,9 +515,14 @@ func (c *Client) loadCache(ctx context.Context) {
 			c.cfg.Log.LogAttrs(ctx, slog.LevelError, "ignoring cached state", slog.Any("error", err))
 		}
 	}
-	parts, err := c.cfg.Cache.Plan()
+	parts, ignored, err := c.cfg.Cache.loadPlan()
 	if err != nil {
 		report(err)
+	}
+	if ignored > 0 {
+		c.cfg.Log.LogAttrs(ctx, slog.LevelWarn,
+			"ignoring the last change to the cached configuration, which is incomplete or damaged; the agent will send it again",
+			slog.String("file", c.cfg.Cache.path(planFile)), slog.Int("bytes", ignored))
 	}
 	c.cached = parts
 	keys, err := c.cfg.Cache.Keys()

@@ -148,7 +148,7 @@ func TestCrashRestoresEveryConfirmedPlan(t *testing.T) {
 	var previous []proxy.Part
 
 	restore := func(content []byte) []proxy.Part {
-		parts, _ := decodePlan(content) // nil if it is corrupt
+		parts, _, _ := decodePlan(content) // nil if it is corrupt
 		return parts
 	}
 
@@ -182,6 +182,25 @@ func TestCrashRestoresEveryConfirmedPlan(t *testing.T) {
 		if restore(damaged) != nil {
 			t.Fatalf("damage at byte %d went unnoticed", at)
 		}
+	}
+
+	flipped := slices.Clone(file)
+	flipped[bytes.LastIndex(file, []byte("cluster"))] ^= 1
+
+	if restore(flipped) != nil {
+		t.Error("a complete last change with a wrong checksum was taken for an interrupted write")
+	}
+
+	var log bytes.Buffer
+
+	torn := NewDiskCache(t.TempDir())
+	check.NoError(t, os.WriteFile(torn.path(planFile), file[:len(file)-1], 0o600))
+
+	client := NewClient(ClientConfig{Cache: torn, Log: slog.New(slog.NewTextHandler(&log, nil))})
+	client.loadCache(t.Context())
+
+	if client.cached == nil || !strings.Contains(log.String(), "level=WARN") {
+		t.Errorf("after an incomplete last change, want the previous plan and a warning; log: %s", &log)
 	}
 
 	if _, err := decodeCache[proxy.Part](file); err == nil {

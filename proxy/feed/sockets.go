@@ -15,10 +15,8 @@ import (
 // offer passes the agent the sockets that it did not pass to this process, so that they outlive it.
 func (c *Client) offer(ctx context.Context) {
 	own := map[string]*os.File{}
-	for name, s := range c.sockets {
-		if s.own {
-			own[name] = s.file
-		}
+	for name := range c.own {
+		own[name] = c.sockets[name]
 	}
 	if c.conn != nil && listen.Passable {
 		c.wrote(ctx, c.conn.writeSockets(own))
@@ -31,17 +29,24 @@ func (c *Client) takeSockets(s *Sockets, files []*os.File) {
 		return
 	}
 	for i, name := range s.Names {
-		if old, ok := c.sockets[name]; ok {
-			_ = old.file.Close()
-		}
-		c.sockets[name] = &clientSocket{file: files[i]}
+		c.closeSocket(name)
+		c.sockets[name] = files[i]
 	}
 	for _, name := range s.Close {
-		if old, ok := c.sockets[name]; ok {
-			_ = old.file.Close()
-			delete(c.sockets, name)
-		}
+		c.closeSocket(name)
 	}
+}
+
+func (c *Client) closeSocket(name string) {
+	if file, ok := c.sockets[name]; ok {
+		_ = file.Close()
+		c.forgetSocket(name)
+	}
+}
+
+func (c *Client) forgetSocket(name string) {
+	delete(c.sockets, name)
+	delete(c.own, name)
 }
 
 // openMissing opens the sockets that the plan needs and that are not there, and reports whether it opened any.
@@ -52,9 +57,9 @@ func (c *Client) openMissing(ctx context.Context, cfg proxy.Config) bool {
 
 	opened := false
 	for _, l := range cfg.Listeners {
-		if s, ok := c.sockets[l.Name]; ok && !listen.Passable && !listen.BoundTo(s.file, l.Address) { // no agent replaces it
-			listen.Remove(s.file)
-			delete(c.sockets, l.Name)
+		if file, ok := c.sockets[l.Name]; ok && !listen.Passable && !listen.BoundTo(file, l.Address) { // no agent replaces it
+			listen.Remove(file)
+			c.forgetSocket(l.Name)
 		}
 		if _, ok := c.sockets[l.Name]; ok || l.Network != "" { // only an agent can enter another network
 			continue
@@ -69,7 +74,7 @@ func (c *Client) openMissing(ctx context.Context, cfg proxy.Config) bool {
 			continue
 		}
 		delete(c.failed, l.Name)
-		c.sockets[l.Name] = &clientSocket{file: file, own: true}
+		c.sockets[l.Name], c.own[l.Name] = file, true
 		opened = true
 	}
 	return opened
@@ -78,14 +83,14 @@ func (c *Client) openMissing(ctx context.Context, cfg proxy.Config) bool {
 // dropOwnSockets closes the sockets that the plan does not name, unless the agent passed them.
 func (c *Client) dropOwnSockets(ctx context.Context) {
 	var gone []string
-	for name, s := range c.sockets {
-		if s.own && !c.usesAny([]string{name}) {
-			if slices.ContainsFunc(c.config.Listeners, func(l proxy.Listener) bool { return listen.BoundTo(s.file, l.Address) }) {
-				_ = s.file.Close() // the agent has given it to another listener, which still needs the path of a Unix socket
+	for name := range c.own {
+		if file := c.sockets[name]; !c.usesAny([]string{name}) {
+			if slices.ContainsFunc(c.config.Listeners, func(l proxy.Listener) bool { return listen.BoundTo(file, l.Address) }) {
+				_ = file.Close() // the agent has given it to another listener, which still needs the path of a Unix socket
 			} else {
-				listen.Remove(s.file)
+				listen.Remove(file)
 			}
-			delete(c.sockets, name)
+			c.forgetSocket(name)
 			gone = append(gone, name)
 		}
 	}
@@ -95,9 +100,8 @@ func (c *Client) dropOwnSockets(ctx context.Context) {
 }
 
 func (c *Client) closeSockets() {
-	for name, s := range c.sockets {
-		_ = s.file.Close()
-		delete(c.sockets, name)
+	for name := range c.sockets {
+		c.closeSocket(name)
 	}
 }
 
