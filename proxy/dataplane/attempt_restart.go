@@ -76,7 +76,7 @@ func (l *lastResort) refused(start time.Time, tried int, slow bool) {
 }
 
 // addLastResort gives a destination without endpoints its stopped instances, if it has any. key identifies its balancer.
-func (c *routeCompiler) addLastResort(d *destination, key balancerKey) {
+func (c *compiler) addLastResort(d *destination, key balancerKey) {
 	if len(d.endpoints) > 0 || len(d.cluster.LastResort) == 0 || d.cluster.Denied != "" {
 		return
 	}

@@ -40,7 +40,8 @@ func compileConsulRoutes(s *snapshot) map[string]*consulRoute {
 
 	var ambiguous []string
 
-	for _, in := range s.config.Inbounds {
+	for i := range s.config.Inbounds {
+		in := &s.config.Inbounds[i]
 		if in.ConsulName == "" {
 			continue
 		}

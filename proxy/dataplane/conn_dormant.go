@@ -92,7 +92,7 @@ func (c *connection) requestsNeedSweepsLocked(s *snapshot) bool {
 
 	auth := c.authLocked()
 	unread := auth.Renewable() && !auth.Multiplexed && !c.shared && c.requests.ex.Upgrade == "" // see pollLink
-	checksTokens := len(s.policies[c.inbound.destination].spec.Facts.Issuers) > 0
+	checksTokens := len(s.policy(c.inbound.destination).spec.Facts.Issuers) > 0
 
 	return unread || checksTokens
 }

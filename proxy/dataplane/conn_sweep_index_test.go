@@ -3,6 +3,7 @@ package dataplane_test
 import (
 	"io"
 	"net"
+	"slices"
 	"testing"
 
 	"github.com/meshd/meshd/catalog"
@@ -16,6 +17,11 @@ func TestSweepsIndexNodesOnlyWhenNeeded(t *testing.T) {
 	patch := func(t *testing.T, h *host, change delta.Change) {
 		t.Helper()
 		h.later(0)
+
+		if change.Scope == delta.EndpointsOnly {
+			h.plan.Clusters = slices.Clone(h.plan.Clusters)
+			h.plan.Clusters[0].Callers++
+		}
 
 		updater := dataplane.Updater{Plane: h.plane, BeforeSlowWork: func() { t.Error("the plan was recompiled") }}
 		check.Must(updater.Apply(t.Context(), h.plan, change, h.keys, h.sockets))

@@ -21,22 +21,22 @@ import (
 )
 
 // compileApp returns the connections to the local address of an inbound. seeds are those of its network.
-func (s *snapshot) compileApp(before *snapshot, d *appdial.Dialer, in proxy.Inbound, seeds [2]string) *appdial.App {
-	return s.appWithKey(before, d, in, appdial.KeyOf(in, s.config.Limits, s.swappedPorts), seeds)
+func (c *compiler) compileApp(in proxy.Inbound, seeds [2]string) *appdial.App {
+	if in.Staged {
+		c.use(swappedPortsInput{})
+	}
+	return c.appWithKey(in, appdial.KeyOf(in, c.s.config.Limits, c.s.swappedPorts), seeds)
 }
 
-func (s *snapshot) appWithKey(before *snapshot, d *appdial.Dialer, in proxy.Inbound, key appdial.Key, seeds [2]string) *appdial.App {
-	app := cmp.Or(s.apps[key], before.apps[key])
-	if app == nil {
-		app = d.NewApp(in, key, seeds, s.appPools)
-	}
-	s.apps[key] = app
+func (c *compiler) appWithKey(in proxy.Inbound, key appdial.Key, seeds [2]string) *appdial.App {
+	app := sharedState(c, key, func() *appdial.App { return c.plane.appDialer.NewApp(in, key, seeds, c.s.appPools) })
+	c.s.apps[app] = true
 	return app
 }
 
 // eachApp calls visit for every application and external host.
 func (s *snapshot) eachApp(visit func(*appdial.App)) {
-	for _, app := range s.apps {
+	for app := range s.apps {
 		visit(app)
 	}
 	s.egressHosts.Each(visit)

@@ -3,6 +3,7 @@ package dataplane
 import (
 	"crypto/tls"
 	"errors"
+	"maps"
 	"net"
 	"time"
 
@@ -41,27 +42,34 @@ func (e *noLeafError) Error() string {
 func (*noLeafError) Unwrap() error { return ca.ErrNoLeaf }
 
 // rememberExpiries records the expired certificates of the plan's services. The agent withdraws them, and without this record
-// they would look like certificates that haven't been issued yet.
-func (s *snapshot) rememberExpiries(before *snapshot, now time.Time) {
-	s.expiries = map[spiffe.ID]time.Time{}
-	note := func(id spiffe.ID) {
-		if s.leaves[id] != nil {
-			return
-		}
+// they would look like certificates that haven't been issued yet. changed has the certificates that differ from before.
+func (s *snapshot) rememberExpiries(before *snapshot, changed map[spiffe.ID]*ca.Leaf, now time.Time) {
+	expired := map[spiffe.ID]time.Time{}
+	maps.Copy(expired, before.expiries)
 
-		at := before.expiries[id]
-		if leaf := before.leaves[id]; leaf != nil && now.After(leaf.NotAfter()) {
-			at = leaf.NotAfter()
+	for id, current := range changed {
+		if current != nil {
+			delete(expired, id)
+		} else if at := before.leaves[id].NotAfter(); now.After(at) {
+			expired[id] = at
 		}
-		if !at.IsZero() {
+	}
+
+	s.expiries = map[spiffe.ID]time.Time{}
+	if len(expired) == 0 {
+		return
+	}
+
+	keep := func(id spiffe.ID) {
+		if at, ok := expired[id]; ok {
 			s.expiries[id] = at
 		}
 	}
 	for _, l := range s.config.Listeners {
-		note(l.Source)
+		keep(l.Source)
 	}
 	for _, in := range s.config.Inbounds {
-		note(in.Service)
+		keep(in.Service)
 	}
 }
 

@@ -9,7 +9,7 @@ import (
 )
 
 // compileLocalhost returns the targets of an inbound's localhost routes, by link address.
-func (s *snapshot) compileLocalhost(before *snapshot, d *appdial.Dialer, in proxy.Inbound) map[netip.Addr]*appdial.App {
+func (c *compiler) compileLocalhost(in proxy.Inbound) map[netip.Addr]*appdial.App {
 	if len(in.Localhost) == 0 {
 		return nil
 	}
@@ -19,8 +19,8 @@ func (s *snapshot) compileLocalhost(before *snapshot, d *appdial.Dialer, in prox
 	for _, route := range in.Localhost {
 		// An ordinary connection to a loopback address already has the source that the caller's own would have.
 		plain := proxy.Inbound{Local: route.Local.String(), Protocol: in.Protocol, Outside: in.Outside}
-		key := appdial.KeyOf(plain, s.config.Limits, s.swappedPorts).WithFallback(ipv4Fallback(in, route))
-		apps[route.Link] = s.appWithKey(before, d, plain, key, [2]string{})
+		key := appdial.KeyOf(plain, c.s.config.Limits, c.s.swappedPorts).WithFallback(ipv4Fallback(in, route))
+		apps[route.Link] = c.appWithKey(plain, key, [2]string{})
 	}
 
 	return apps

@@ -31,21 +31,21 @@ const helloTimeout = 10 * time.Second
 // directName is the key in snapshot.inbounds of a service whose calls leave from the caller's host.
 func directName(service catalog.Name) string { return "egress " + service.String() }
 
-// compileEgress creates an inbound for each direct egress service, so that calls are authorized, observed, closed and counted as at a gateway.
-func (s *snapshot) compileEgress(before *snapshot) {
-	if s.egressHosts = before.egressHosts; s.config.Limits != before.config.Limits || !reflect.DeepEqual(s.config.Egress, before.config.Egress) {
+// updateEgress creates an inbound for each direct egress service, so that calls are authorized, observed, closed and counted as at a gateway.
+func (c *compiler) updateEgress() {
+	s, before := c.s, c.before
+	if s.config.Limits != before.config.Limits || !reflect.DeepEqual(s.config.Egress, before.config.Egress) {
 		s.egressHosts = appdial.NewHosts(egress.Compile(s.config.Egress), s.appPools)
+	}
+	for _, rule := range before.egressHosts.Rules {
+		delete(s.inbounds, directName(rule.Destination))
 	}
 	for _, rule := range s.egressHosts.Rules {
 		if to := rule.Destination; rule.Direct {
-			s.inbounds[directName(to)] = &inboundRoute{destination: to, policy: s.policies[to].compiled, Inbound: proxy.Inbound{
+			c.scheduleService(to)
+			c.addInbound(directName(to), &inboundRoute{destination: to, policy: s.policy(to).compiled, Inbound: proxy.Inbound{
 				Service: spiffe.Service(s.config.TrustDomain, to.Namespace, to.Name), Port: catalog.DefaultPort, Outside: &proxy.Outside{}, Egress: true,
-			}}
-		}
-	}
-	for _, in := range s.inbounds {
-		if in.Egress {
-			in.egressHosts = s.egressHosts
+			}})
 		}
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
+	"net/netip"
 	"slices"
 	"time"
 )
@@ -27,7 +28,8 @@ func (sp *SnapshotPrinter) Describe(p *Plane) []string {
 	s := p.plan.current()
 	sp.used = map[*endpoint]bool{}
 	sp.lines = nil
-	sp.add(s.config.Position, s.roleHolders, len(s.ports), slices.Sorted(maps.Keys(s.inbounds)))
+	sp.add(s.config.Position, s.roleHolders, s.nonMembers, len(s.apps), len(s.expiries), len(s.policies), len(s.leaves), s.tracer != nil)
+	sp.add("graph", len(p.graph.units), len(p.graph.resources))
 
 	for _, name := range slices.Sorted(maps.Keys(s.clusters)) {
 		cluster := s.clusters[name]
@@ -35,25 +37,56 @@ func (sp *SnapshotPrinter) Describe(p *Plane) []string {
 		sp.add(name, string(spec), s.denies(name), cluster.breaker.allowance, sp.id(cluster.breaker.load), len(cluster.balancers))
 	}
 
-	for _, name := range slices.Sorted(maps.Keys(s.upstreams)) {
-		route := s.upstreams[name]
+	routes := maps.Clone(s.upstreams)
+	maps.Copy(routes, s.pending)
+
+	for _, name := range slices.Sorted(maps.Keys(routes)) {
+		route := routes[name]
 		if first, seen := sp.guards[route]; seen && first != route.guard {
 			sp.add(name, "was modified while in use")
 		}
 
 		sp.guards[route] = route.guard
-		sp.add(name, route.guard != nil, route.others != nil, route.http || !route.httpUntil.IsZero()) // HTTP routes ignore httpUntil
+		sp.add(name, s.pending[name] != nil, route.guard != nil, route.others != nil, route.http || !route.httpUntil.IsZero()) // HTTP routes ignore httpUntil
 		sp.addRoute(s, route)
 		sp.addRoute(s, route.forHTTP)
 	}
 
 	for _, name := range slices.Sorted(maps.Keys(s.inbounds)) {
-		if z := s.inbounds[name].authorizer(); z != nil {
-			sp.add(name, z.unknown() && z.replaced != s.replaced)
-			sp.addRoute(s, z.route)
+		sp.addInbound(s, name, s.inbounds[name])
+	}
+
+	for _, name := range slices.Sorted(maps.Keys(s.departures)) {
+		d := s.departures[name]
+		sp.add("departure", name, d.accepts, sp.id(d.route.policy))
+	}
+
+	for _, name := range slices.Sorted(maps.Keys(s.consulRoutes)) {
+		for _, port := range s.consulRoutes[name].ports {
+			sp.add("consul", name, port.ServerName, port == s.inbounds[port.ServerName])
 		}
 	}
 
+	for _, name := range slices.Sorted(maps.Keys(s.directories)) {
+		d := s.directories[name]
+		sp.add(name, d.source, d.routes, d.adopted, d.guard != nil, len(d.lastTouched))
+
+		for _, address := range slices.SortedFunc(maps.Keys(d.floating), netip.AddrPort.Compare) {
+			sp.add(address, *d.floating[address])
+		}
+	}
+
+	for _, spec := range s.config.Gateways {
+		for _, site := range s.ingress.gateways[spec.Spec.Ref()].sites {
+			for _, backend := range site.choices {
+				if backend != nil {
+					sp.addRoute(s, backend.upstreamRoute)
+				}
+			}
+		}
+	}
+
+	sp.add("gateways", len(s.ingress.gateways), len(s.ingress.listeners))
 	sp.add("unused endpoints", len(slices.Collect(s.allEndpoints()))-len(sp.used))
 
 	return sp.lines
@@ -67,6 +100,23 @@ func (sp *SnapshotPrinter) id(object any) int {
 	}
 
 	return sp.ids[object]
+}
+
+func (sp *SnapshotPrinter) addInbound(s *snapshot, name string, in *inboundRoute) {
+	spec, _ := json.Marshal([]any{in.Inbound, in.traffic}) // both were decoded from JSON
+
+	sp.add(name, string(spec), in.calls, in.remember())
+	sp.add(sp.id(in.policy), in.policy == s.policy(in.destination).compiled, sp.id(in.leaf), sp.id(in.app), s.apps[in.app])
+	sp.add(in.egressHosts == s.egressHosts, in.limits != nil, in.admission != nil)
+
+	if in.limits != nil {
+		sp.add(sp.id(in.limits.port))
+	}
+
+	if z := in.authorizer(); z != nil {
+		sp.add(z.unknown(), sp.id(z.app))
+		sp.addRoute(s, z.route)
+	}
 }
 
 func (sp *SnapshotPrinter) addRoute(s *snapshot, route *upstreamRoute) {
@@ -116,8 +166,22 @@ func SweepRecompiles(ctx context.Context, p *Plane, now time.Time) bool {
 	return p.plan.current() != before
 }
 
-// CompiledRoute returns the identities of a listener's route and of its first balancer.
+// CompiledRoute returns the identities of a listener's route and of its first balancer, or nil.
 func CompiledRoute(p *Plane, listener string) (route, balancer any) {
 	r := p.plan.current().upstreams[listener]
+	if r == nil {
+		return nil, nil
+	}
+
 	return r, r.targets[0]
+}
+
+// CompiledUnits returns the identities of the active snapshot's units.
+func CompiledUnits(p *Plane) map[any]bool {
+	units := map[any]bool{}
+	for _, u := range p.graph.units {
+		units[u] = true
+	}
+
+	return units
 }

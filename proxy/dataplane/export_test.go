@@ -111,8 +111,8 @@ func DialAddressWatch(ctx context.Context, p *Plane, listener string, address ne
 
 // ExpectsHTTP reports whether protocol detection last saw HTTP on any upstream port.
 func ExpectsHTTP(p *Plane) bool {
-	for _, hint := range p.plan.current().ports {
-		if hint.is() == portHTTP {
+	for _, route := range p.plan.current().upstreams {
+		if route.auto && route.memory.is() == portHTTP {
 			return true
 		}
 	}

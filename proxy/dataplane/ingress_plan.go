@@ -152,9 +152,10 @@ func (l *ingressListener) requestRoute(edge *ingress.Request, chosen *traffic.Ch
 }
 
 // ingress compiles the ingress gateways. One that fails to compile serves no traffic, but doesn't block the rest of the plan.
-func (c *routeCompiler) ingress() {
+func (c *compiler) ingress() error {
 	if len(c.s.config.Gateways) == 0 {
-		return
+		c.s.ingress = ingressPlan{}
+		return nil
 	}
 	plan := c.before.ingress
 	plan.gateways, plan.listeners = map[catalog.Name]*ingressGateway{}, map[string]*ingressListener{}
@@ -174,9 +175,10 @@ func (c *routeCompiler) ingress() {
 		}
 	}
 	c.s.ingress = plan
+	return nil
 }
 
-func (c *routeCompiler) ingressGateway(spec proxy.Gateway) (g *ingressGateway, err error) {
+func (c *compiler) ingressGateway(spec proxy.Gateway) (g *ingressGateway, err error) {
 	if spec.Unreadable != "" {
 		return nil, errors.New(spec.Unreadable)
 	}
@@ -187,6 +189,7 @@ func (c *routeCompiler) ingressGateway(spec proxy.Gateway) (g *ingressGateway, e
 			return nil, err
 		}
 	}
+	c.spend(workPerUnit * len(spec.Clusters))
 	plain := map[traffic.Target]*ingressBackend{}
 	for i, u := range spec.Spec.Upstreams() {
 		route, err := c.route(spec.Source, c.cluster(spec.Clusters[i]))
@@ -220,7 +223,7 @@ func (c *routeCompiler) ingressGateway(spec proxy.Gateway) (g *ingressGateway, e
 }
 
 // ingressBackend overlays a rule's settings on the route of its service.
-func (c *routeCompiler) ingressBackend(plain map[traffic.Target]*ingressBackend, router *traffic.Router, choice *traffic.Choice) (*ingressBackend, error) {
+func (c *compiler) ingressBackend(plain map[traffic.Target]*ingressBackend, router *traffic.Router, choice *traffic.Choice) (*ingressBackend, error) {
 	find := func(choice *traffic.Choice) *ingressBackend {
 		t := router.Targets[choice.Target]
 		return plain[traffic.Target{Peer: t.Peer, Service: t.Service, Port: t.Port}]

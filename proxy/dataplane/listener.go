@@ -78,25 +78,27 @@ type listeners struct {
 	serving   sync.WaitGroup // the accepted connections
 	accepted  atomic.Int64   // how many of them are still open
 
-	mu     sync.RWMutex // accept loops never take it, and channels and kept links only read
-	byName map[string]*listener
-	spawn  func(*listener) // starts an accept loop; nil before start
-	closed bool
+	mu      sync.RWMutex // accept loops never take it, and channels and kept links only read
+	byName  map[string]*listener
+	spawn   func(*listener) // starts an accept loop; nil before start
+	closed  bool
+	updates uint64
 }
 
 // listener is one socket that connections are accepted from.
 type listener struct {
 	listenerKind
-	name    string
-	kind    proxy.ListenerKind
-	cookie  uint64
-	given   *os.File // what update was last given for the socket; guarded by listeners.mu
-	opened  time.Time
-	ln      net.Listener              // TCP or, for an upstream, unix
-	source  atomic.Pointer[spiffe.ID] // the service that owns it; zero for the mesh port
-	permits share.Listener
-	queue   acceptQueue
-	gate    atomic.Pointer[synhold.Gate] // the latest one that held its SYNs, or nil
+	name     string
+	kind     proxy.ListenerKind
+	cookie   uint64
+	given    *os.File // what update was last given for the socket; guarded by listeners.mu
+	wantedAt uint64   // the last value of listeners.updates whose plan had it; likewise
+	opened   time.Time
+	ln       net.Listener              // TCP or, for an upstream, unix
+	source   atomic.Pointer[spiffe.ID] // the service that owns it; zero for the mesh port
+	permits  share.Listener
+	queue    acceptQueue
+	gate     atomic.Pointer[synhold.Gate] // the latest one that held its SYNs, or nil
 
 	nextScan time.Time // see reclaimer.closeAbandonedOf
 }
@@ -118,14 +120,17 @@ func (ls *listeners) update(ctx context.Context, wanted []proxy.Listener, socket
 	if ls.closed {
 		return
 	}
-	keep := make(map[string]bool, len(wanted))
-	for _, want := range wanted {
+	ls.updates++
+	for i := range wanted {
+		want := &wanted[i]
 		if want.Kind == proxy.ListenSeed {
 			continue // see appdial.Networks
 		}
-		keep[want.Name] = true
 		file := sockets[want.Name]
 		have := ls.byName[want.Name]
+		if have != nil {
+			have.wantedAt = ls.updates
+		}
 		if have != nil && file != nil && have.given == file && have.kind == want.Kind && *have.source.Load() == want.Source {
 			continue
 		}
@@ -145,7 +150,7 @@ func (ls *listeners) update(ctx context.Context, wanted []proxy.Listener, socket
 		}
 		var l *listener
 		if err == nil {
-			l, err = newListener(want, ls.kinds[want.Kind], file, cookie) //nolint:contextcheck,nolintlint // only Windows binds here, which doesn't block
+			l, err = newListener(*want, ls.kinds[want.Kind], file, cookie) //nolint:contextcheck,nolintlint // only Windows binds here, which doesn't block
 		}
 		if err != nil {
 			ls.log.LogAttrs(ctx, slog.LevelError, "cannot use the listener's socket", slog.String("listener", want.Name), slog.Any("error", err))
@@ -154,14 +159,14 @@ func (ls *listeners) update(ctx context.Context, wanted []proxy.Listener, socket
 		if have != nil {
 			have.close()
 		}
-		l.given = file
+		l.given, l.wantedAt = file, ls.updates
 		ls.byName[want.Name] = l
 		if ls.spawn != nil {
 			ls.spawn(l)
 		}
 	}
 	for name, l := range ls.byName {
-		if !keep[name] {
+		if l.wantedAt != ls.updates {
 			ls.discardBacklog(ctx, l)
 			l.close()
 			delete(ls.byName, name)

@@ -82,13 +82,14 @@ func (h *holds) disable() { h.change(func() { h.run = nil }) }
 func (h *holds) update(s *snapshot, open *listeners) {
 	wanted := map[string]map[netip.AddrPort]*listener{}
 
-	for _, l := range s.config.Listeners {
-		if l.Kind == proxy.ListenCaptured && len(s.directories[l.Name].adopted) > 0 {
+	for i := range s.config.Listeners {
+		if l := &s.config.Listeners[i]; l.Kind == proxy.ListenCaptured && len(s.directories[l.Name].adopted) > 0 {
 			wanted[l.Network] = map[netip.AddrPort]*listener{}
 		}
 	}
 
-	for _, spec := range s.config.Listeners {
+	for i := 0; len(wanted) > 0 && i < len(s.config.Listeners); i++ {
+		spec := &s.config.Listeners[i]
 		if spec.Kind != proxy.ListenCaptured || wanted[spec.Network] == nil {
 			continue
 		}

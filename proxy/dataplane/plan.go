@@ -3,7 +3,6 @@ package dataplane
 import (
 	"cmp"
 	"crypto/tls"
-	"fmt"
 	"net/netip"
 	"sync/atomic"
 	"time"
@@ -13,13 +12,10 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
-	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/proxy"
-	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/internal/appdial"
-	"github.com/meshd/meshd/proxy/internal/delta"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 )
@@ -38,22 +34,22 @@ type snapshot struct {
 	direct         servers // for clients that aren't proxies; see consulCaller and sessionInspector
 	ingress        ingressPlan
 	egressHosts    *appdial.Hosts
-	leaves         map[spiffe.ID]*ca.Leaf
+	keys           []*ca.Leaf
+	leaves         map[spiffe.ID]*ca.Leaf    // keys, by identity
 	inbounds       map[string]*inboundRoute  // by server name
 	consulRoutes   map[string]*consulRoute   // by proxy.Inbound.ConsulName
 	upstreams      map[string]*upstreamRoute // by listener
-	policies       map[catalog.Name]policy   // of local services
+	policies       map[catalog.Name]*policy  // of local services
 	clusters       map[string]*compiledCluster
 	appPools       http2.PoolConfig
-	apps           map[appdial.Key]*appdial.App
-	ports          map[portKey]*protocolHint // of destinations
+	apps           map[*appdial.App]bool
 
-	priorities  map[priorityKey]*balance.Priority
 	roleHolders map[string]map[string][]string // by cluster; see proxy.Cluster.RoleHolders
 	nonMembers  map[string]map[string][]string // by cluster; see proxy.Cluster.NonMembers
 
 	departures map[string]*departure     // by server name
-	sockets    map[string]upstreamSocket // by proxy.Listener.LocalSocket
+	sockets    map[string]upstreamSocket // those that were repointed; see upstreamSocketKey
+	aliases    []string                  // the keys of upstreams that are former names
 	pending    map[string]*upstreamRoute // by listener: repointed routes that can't serve yet
 	expiries   map[spiffe.ID]time.Time   // of the certificates that are missing because they expired
 
@@ -66,6 +62,15 @@ type snapshot struct {
 type policy struct {
 	spec     proxy.Policy
 	compiled *intentions.Policy // nil denies
+}
+
+// policy returns a local service's policy. If the plan has none, it denies everything.
+func (s *snapshot) policy(name catalog.Name) policy {
+	if p := s.policies[name]; p != nil {
+		return *p
+	}
+
+	return policy{}
 }
 
 // inboundRoute is one port of one local instance.
@@ -129,37 +134,34 @@ type upstreamRoute struct {
 	unauthorized bool           // this is the others route of a guarded listener
 
 	observePolicy *intentions.Policy // observe-mode intentions of a denied cluster, or nil
-	dependencies  []string           // see routeCompiler.dependencies
 
 	// forHTTP serves the open HTTP connections of a route that has changed to TCP, until httpUntil. It is nil for other routes.
 	forHTTP   *upstreamRoute
 	httpUntil time.Time
 }
 
-// newSnapshot returns a snapshot with only limits and servers. It reuses both from before, if that is non-nil and has the same limits.
-func (p *Plane) newSnapshot(cfg proxy.Config, before *snapshot) *snapshot {
+// emptySnapshot returns the snapshot that precedes the first plan.
+func (p *Plane) emptySnapshot() *snapshot {
 	s := &snapshot{
-		config:         cfg,
-		tracer:         compileTracer(cfg),
-		egressHosts:    &appdial.Hosts{},
-		remainingRoots: cfg.Bundle.Without(cfg.TrustDomain, cfg.Leaving),
-		leaves:         make(map[spiffe.ID]*ca.Leaf, len(cfg.Policies)),
-		inbounds:       make(map[string]*inboundRoute, len(cfg.Inbounds)),
-		upstreams:      make(map[string]*upstreamRoute, len(cfg.Listeners)),
-		policies:       make(map[catalog.Name]policy, len(cfg.Policies)),
-		apps:           make(map[appdial.Key]*appdial.App, len(cfg.Inbounds)),
-
+		egressHosts: &appdial.Hosts{},
+		leaves:      map[spiffe.ID]*ca.Leaf{},
+		inbounds:    map[string]*inboundRoute{},
+		upstreams:   map[string]*upstreamRoute{},
+		policies:    map[catalog.Name]*policy{},
+		clusters:    map[string]*compiledCluster{},
+		apps:        map[*appdial.App]bool{},
+		sockets:     map[string]upstreamSocket{},
 		directories: map[string]*directory{},
 		replaced:    make(chan struct{}),
 	}
-	s.nonMembers = map[string]map[string][]string{}
-	s.priorities, s.roleHolders = map[priorityKey]*balance.Priority{}, map[string]map[string][]string{}
-	if before != nil && before.config.Limits == cfg.Limits {
-		s.limits, s.outbound, s.inbound, s.tunneled = before.limits, before.outbound, before.inbound, before.tunneled
-		s.direct, s.appPools = before.direct, before.appPools
-		return s
-	}
-	s.limits = p.limits.with(cfg.Limits)
+	p.applyLimits(s)
+
+	return s
+}
+
+// applyLimits gives a snapshot the limits of its plan, and servers that enforce them.
+func (p *Plane) applyLimits(s *snapshot) {
+	s.limits = p.limits.with(s.config.Limits)
 	s.appPools = s.limits.application().pool(&p.http2)
 	s.outbound = p.newServers(s.limits, flow.Outbound, false, func(v httpVersion) l7.Handler { return outboundHandler{p, v} })
 	s.inbound = p.newServers(s.limits, flow.Inbound, true, func(v httpVersion) l7.Handler { return inboundHandler{p, v} })
@@ -167,72 +169,6 @@ func (p *Plane) newSnapshot(cfg proxy.Config, before *snapshot) *snapshot {
 	withoutMeshFields := func(v httpVersion) l7.Handler { return tunneledHandler{inboundHandler{p, v}} }
 	s.tunneled = p.newServers(s.limits, flow.Inbound, true, withoutMeshFields)
 	s.direct = p.newServers(s.limits, flow.Inbound, false, withoutMeshFields)
-
-	return s
-}
-
-// compile turns a plan into a snapshot, reusing everything in before that the plan doesn't change.
-func (p *Plane) compile(cfg proxy.Config, leaves []*ca.Leaf, before *snapshot, mode compileMode) (*snapshot, error) {
-	validate := cfg.Validate
-	if mode == compileChanges {
-		validate = func() error { return delta.Validate(before.config, cfg) }
-	}
-
-	if err := validate(); err != nil {
-		return nil, fmt.Errorf("proxy configuration %s: %w", cfg.Position, err)
-	}
-	s := p.newSnapshot(cfg, before)
-	s.inheritTrustEpoch(before)
-	s.swappedPorts = p.swap.UsablePorts(&s.config)
-	for _, leaf := range leaves {
-		s.leaves[leaf.ID()] = leaf
-	}
-	for i, spec := range cfg.Policies {
-		old := before.policies[spec.Service]
-		compiled := old.compiled
-		if before.config.TrustDomain != cfg.TrustDomain || !listdiff.Equal(&old.spec, &cfg.Policies[i]) {
-			var err error
-			if compiled, err = spec.Compile(cfg.TrustDomain); err != nil {
-				return nil, fmt.Errorf("proxy configuration %s: %w", cfg.Position, err)
-			}
-		}
-		s.policies[spec.Service] = policy{spec: spec, compiled: compiled}
-	}
-	callers := make(map[spiffe.ID]bool, len(cfg.Policies))
-	for _, l := range cfg.Listeners {
-		callers[l.Source] = true
-	}
-	for _, in := range cfg.Inbounds {
-		route := s.compileInbound(before, &p.appDialer, in)
-		route.calls = callers[in.Service] && in.Outside == nil
-		s.inbounds[in.ServerName] = route
-	}
-	s.compileDepartures(before, &p.appDialer)
-	s.consulRoutes = compileConsulRoutes(s)
-	s.rememberExpiries(before, time.Now())
-	s.compileEgress(before)
-	if err := p.compileUpstreams(s, before, mode); err != nil {
-		return nil, fmt.Errorf("proxy configuration %s: %w", cfg.Position, err)
-	}
-	return s, nil
-}
-
-func (s *snapshot) compileInbound(before *snapshot, apps *appdial.Dialer, in proxy.Inbound) *inboundRoute {
-	declaredTCP := in.Protocol == catalog.ProtocolTCP
-	if declaredTCP {
-		// The local definition may still say TCP after the service and its callers have switched to HTTP. Then authorize each request.
-		in.Protocol = catalog.ProtocolAuto
-	}
-	if in.Role != nil {
-		in.Instance = in.Role.Instance // for records and metrics
-	}
-	app := s.compileApp(before, apps, in, appdial.SeedNames(in))
-	name := flow.Service(in.Service)
-	return &inboundRoute{
-		Inbound: in, destination: name, policy: s.policies[name].compiled, app: app, leaf: s.leaves[in.Service],
-		traffic: s.policies[name].spec.Traffic[in.Port], former: before.inbounds[in.ServerName].remember(),
-		localhost: s.compileLocalhost(before, apps, in), declaredTCP: declaredTCP,
-	}
 }
 
 // certificate returns the newest leaf of a local service for a handshake.
@@ -262,18 +198,11 @@ func (s *snapshot) stale(now time.Time) bool {
 	return false
 }
 
-// retire closes the idle connections of the pools that the next snapshot does not have. Requests in progress end normally.
-func (s *snapshot) retire(next *snapshot) {
-	if s.egressHosts != next.egressHosts {
-		s.egressHosts.Each((*appdial.App).Retire)
-	}
-	for name, cluster := range s.clusters {
-		cluster.retire(next.clusters[name])
-	}
-	for key, app := range s.apps {
-		if next.apps[key] != app {
-			app.Retire()
-		}
+// retire closes the idle connections of all pools.
+func (s *snapshot) retire() {
+	s.eachApp((*appdial.App).Retire)
+	for e := range s.allEndpoints() {
+		e.retire()
 	}
 }
 

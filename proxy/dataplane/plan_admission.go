@@ -27,9 +27,8 @@ type authorizer struct {
 	*remote
 	paths   *intentions.PathSet
 	context map[string]string
-	// since is when the server first appeared in a plan. replaced is closed when this plan is superseded.
+	// since is when the server first appeared in a plan.
 	since    time.Time
-	replaced <-chan struct{}
 	duration prometheus.Observer
 }
 
@@ -39,36 +38,31 @@ type limitService struct {
 	spec *traffic.RateLimitService
 }
 
-// admissions gives the ports their authorizers and rate limit services.
-func (c *routeCompiler) admissions() error {
-	for name, in := range c.s.inbounds {
-		spec, limit := c.s.policies[in.destination].spec.Admission.For(in.Port), in.traffic.RateLimitService
-		if spec.IsZero() && limit == nil {
-			continue
-		}
-		in.admission = &admission{}
-		if limit != nil {
-			server, err := c.remote(in, limit.Remote, traffic.RateLimitTimeout)
-			if err != nil {
-				return err
-			}
-			in.admission.limiter = &limitService{server, limit}
-		}
-		if spec.ExtAuthz != nil {
-			var err error
-			if in.admission.authorizer, err = c.authorizer(in, spec.ExtAuthz, c.before.inbounds[name].authorizer()); err != nil {
-				return err
-			}
-		}
+// compileAdmission gives a port its authorizer and rate limit service. name is its key in snapshot.inbounds.
+func (c *compiler) compileAdmission(name string, in *inboundRoute) (err error) {
+	spec, limit := c.s.policy(in.destination).spec.Admission.For(in.Port), in.traffic.RateLimitService
+	if spec.IsZero() && limit == nil {
+		return nil
 	}
-	return nil
+	in.admission = &admission{}
+	if limit != nil {
+		server, err := c.remote(in, limit.Remote, traffic.RateLimitTimeout)
+		if err != nil {
+			return err
+		}
+		in.admission.limiter = &limitService{server, limit}
+	}
+	if spec.ExtAuthz != nil {
+		in.admission.authorizer, err = c.authorizer(in, spec.ExtAuthz, c.before.inbounds[name].authorizer())
+	}
+	return err
 }
 
-func (c *routeCompiler) authorizer(in *inboundRoute, spec *traffic.ExtAuthz, before *authorizer) (*authorizer, error) {
+func (c *compiler) authorizer(in *inboundRoute, spec *traffic.ExtAuthz, before *authorizer) (*authorizer, error) {
 	server, err := c.remote(in, spec.Remote, traffic.AuthzTimeout)
 	paths, badPaths := intentions.NewPathSet(spec.Paths, spec.ExceptPaths)
 	z := &authorizer{
-		remote: server, paths: paths, context: spec.Context, since: time.Now(), replaced: c.s.replaced,
+		remote: server, paths: paths, context: spec.Context, since: time.Now(),
 		duration: c.plane.telemetry.callouts.AuthzDuration.WithLabelValues(in.destination.String()),
 	}
 	if before != nil && before.Service == spec.Service {
@@ -85,12 +79,12 @@ func (in *inboundRoute) authorizer() *authorizer {
 	return in.admission.authorizer
 }
 
-// attachFilters attaches filters to the snapshot's ports. It stops filters that are no longer needed, so the snapshot must not be
-// rejected afterward.
-func (s *snapshot) attachFilters(filters *filterchain.Set) {
-	for _, in := range s.inbounds {
+// attachFilters attaches filters to new ports, which must include all that have any. It stops filters that are no longer needed, so the
+// snapshot must not be rejected afterward.
+func (s *snapshot) attachFilters(ports map[string]*inboundRoute, filters *filterchain.Set) {
+	for _, in := range ports {
 		if a := in.admission; a != nil {
-			a.filters = filters.Chain(in.destination, s.policies[in.destination].spec.Admission.For(in.Port).Filters)
+			a.filters = filters.Chain(in.destination, s.policy(in.destination).spec.Admission.For(in.Port).Filters)
 			a.noHTTP = a.filters.LackForHTTP()
 		}
 	}

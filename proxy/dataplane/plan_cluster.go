@@ -4,13 +4,9 @@ import (
 	"cmp"
 	"iter"
 	"maps"
-	"reflect"
 	"slices"
-	"strings"
-	"time"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/internal/link"
@@ -50,17 +46,35 @@ func (cc *compiledCluster) find(key *endpointKey) *endpoint {
 	return nil
 }
 
+// balancer returns the balancer with a version, or nil. cc may be nil.
+func (cc *compiledCluster) balancer(version balancerVersion) *balancer {
+	if cc == nil {
+		return nil
+	}
+
+	return cc.balancers[version]
+}
+
+// reindex drops the endpoints that no balancer uses.
+func (cc *compiledCluster) reindex() {
+	cc.endpoints = map[instanceKey][]*endpoint{}
+
+	for _, b := range cc.balancers {
+		for _, e := range b.endpoints {
+			if cc.find(&e.key) == nil {
+				cc.add(e)
+			}
+		}
+	}
+}
+
 func (cc *compiledCluster) add(e *endpoint) {
 	key := instanceKey{e.key.Node, e.key.Instance}
-	cc.endpoints[key] = append(cc.endpoints[key], e)
+	cc.endpoints[key] = append(slices.Clip(cc.endpoints[key]), e) // an earlier snapshot may share the list
 }
 
 // retire closes the idle connections of the endpoints that next, which may be nil, doesn't have.
 func (cc *compiledCluster) retire(next *compiledCluster) {
-	if cc == next {
-		return
-	}
-
 	for _, variants := range cc.endpoints {
 		for _, e := range variants {
 			if next.find(&e.key) != e {
@@ -112,46 +126,79 @@ func (s *snapshot) allEndpoints() iter.Seq[*endpoint] {
 	}
 }
 
-// sharesBalancersWith reports whether two snapshots agree on the host-wide settings that balancers and endpoints depend on.
-func (s *snapshot) sharesBalancersWith(before *snapshot) bool {
-	a, b := &s.config, &before.config
+// updateClusters replaces the clusters that differ, and schedules their users.
+func (c *compiler) updateClusters() {
+	s := c.s
+	removed, added := changedEntries(c, c.before.config.Clusters, s.config.Clusters, func(cl *proxy.Cluster) string { return cl.Name })
+	rolesChanged := false
 
-	return s.trustEpoch == before.trustEpoch && a.TrustDomain == b.TrustDomain && a.Position.Generation == b.Position.Generation &&
-		a.Zone == b.Zone && a.Limits == b.Limits && reflect.DeepEqual(a.Peers, b.Peers)
+	for _, cl := range slices.Concat(removed, added) {
+		c.touchCluster(cl.Name)
+		c.invalidate(clusterInput(cl.Name))
+		delete(s.clusters, cl.Name)
+
+		rolesChanged = rolesChanged || cl.Roles != nil || cl.RoleHolders != nil || cl.NonMembers != nil
+		c.endpointsOnly = c.endpointsOnly && cl.Roles == nil // a role probe has a new result
+	}
+
+	for _, cl := range added {
+		if old := c.before.clusterSpec(cl.Name); old != nil && old.Service != cl.Service {
+			c.invalidate(destinationsInput{})
+		}
+
+		c.spend(len(cl.Endpoints))
+		c.addCluster(*cl)
+	}
+
+	if rolesChanged {
+		s.indexRoles()
+	}
 }
 
-// updateClusters gives the snapshot its clusters. With reuse, it keeps those that haven't changed, and lets their routes reuse their
-// balancers. Call finishKeptClusters after the routes.
-func (c *routeCompiler) updateClusters(reuse bool) {
-	var previous, added []proxy.Cluster
-
-	c.s.clusters, c.changed = map[string]*compiledCluster{}, clusterSet{}
-	if reuse && len(c.before.clusters) > 0 {
-		previous, c.s.clusters = c.before.config.Clusters, maps.Clone(c.before.clusters)
-		c.reused = make(map[*balancer]bool, len(previous))
+// touchCluster must be called before an entry of snapshot.clusters changes.
+func (c *compiler) touchCluster(name string) {
+	if len(c.touched) == 0 {
+		c.s.clusters = maps.Clone(c.s.clusters)
 	}
 
-	byName := func(a, b *proxy.Cluster) int { return strings.Compare(a.Name, b.Name) }
-	for old, current := range listdiff.Sorted(previous, c.s.config.Clusters, byName) {
-		if old != nil {
-			c.changed[old.Name] = true
-			delete(c.s.clusters, old.Name)
-		}
+	c.touched[name] = true
+}
 
-		if current != nil {
-			added = append(added, *current)
-		}
+// editCluster returns a cluster whose balancers and endpoints may be modified.
+func (c *compiler) editCluster(name string) *compiledCluster {
+	if !c.touched[name] {
+		own := *c.s.clusters[name]
+		own.balancers, own.endpoints = maps.Clone(own.balancers), maps.Clone(own.endpoints)
+
+		c.touchCluster(name)
+		c.s.clusters[name] = &own
 	}
 
-	// Additions come last, because an unsorted list can yield a cluster's removal after its addition.
-	for _, cl := range added {
-		c.changed[cl.Name] = true
-		c.addCluster(cl)
+	return c.s.clusters[name]
+}
+
+func (s *snapshot) indexRoles() {
+	s.nonMembers, s.roleHolders = map[string]map[string][]string{}, map[string]map[string][]string{}
+
+	for i := range s.config.Clusters {
+		cl := &s.config.Clusters[i]
+
+		if cl.NonMembers != nil {
+			s.nonMembers[cl.Name] = cl.NonMembers
+		}
+		if cl.RoleHolders != nil {
+			s.roleHolders[cl.Name] = cl.RoleHolders
+		}
+		if cl.Roles != nil {
+			for _, name := range cl.Failover {
+				s.roleHolders[name] = cl.RoleHolders
+			}
+		}
 	}
 }
 
 // addCluster adds a new or changed cluster to the snapshot. Its routes add the balancers.
-func (c *routeCompiler) addCluster(cl proxy.Cluster) {
+func (c *compiler) addCluster(cl proxy.Cluster) {
 	keys := make([]balance.Key, 0, len(cl.Endpoints)+len(cl.LastResort))
 	for _, ep := range cl.Endpoints {
 		keys = append(keys, c.s.stateKey(&cl, ep))
@@ -165,86 +212,20 @@ func (c *routeCompiler) addCluster(cl proxy.Cluster) {
 	c.s.clusters[cl.Name] = &compiledCluster{
 		spec:      &cl,
 		breaker:   newBreaker(&cl, cmp.Or(c.before.breaker(c.s.config.Position.Generation, cl.Name).load, &load{})),
-		states:    previous.states.Next(keys, time.Now()),
+		states:    previous.states.Next(keys, c.now),
 		balancers: map[balancerVersion]*balancer{},
 		endpoints: make(map[instanceKey][]*endpoint, len(keys)),
 	}
 }
 
-// kept returns the previous snapshot's version of a cluster if its balancers may be reused, and nil otherwise.
-func (c *routeCompiler) kept(name string) *compiledCluster {
-	if c.reused == nil || c.changed[name] {
-		return nil
-	}
-
-	return c.before.clusters[name]
-}
-
-// unshare returns the snapshot's own version of a kept cluster, which starts without balancers.
-func (c *routeCompiler) unshare(previous *compiledCluster) *compiledCluster {
-	name := previous.spec.Name
-	if c.s.clusters[name] == previous {
-		own := *previous
-		own.balancers, own.endpoints = map[balancerVersion]*balancer{}, map[instanceKey][]*endpoint{}
-		c.s.clusters[name] = &own
-	}
-
-	return c.s.clusters[name]
-}
-
-// reusesAll reports whether the routes have reused every balancer of a kept cluster.
-func (c *routeCompiler) reusesAll(previous *compiledCluster) bool {
-	for _, b := range previous.balancers {
-		if !c.reused[b] {
-			return false
-		}
-	}
-
-	return true
-}
-
-// finishKeptClusters adds the reused balancers to the kept clusters whose set of balancers has changed.
-func (c *routeCompiler) finishKeptClusters() {
-	for name, cluster := range c.s.clusters {
-		previous := c.kept(name)
-		if previous == nil || cluster == previous && c.reusesAll(previous) {
-			continue
-		}
-
-		cluster = c.unshare(previous)
-
-		for version, b := range previous.balancers {
-			if !c.reused[b] {
-				continue
-			}
-
-			cluster.balancers[version] = b
-
-			for _, e := range b.endpoints {
-				if cluster.find(&e.key) == nil {
-					cluster.add(e)
-				}
-			}
-		}
-	}
-}
-
 // balancer returns the balancer for some endpoints of a cluster, and builds it if necessary.
-func (c *routeCompiler) balancer(cl *proxy.Cluster, of balancerKey) *balancer {
+func (c *compiler) balancer(cl *proxy.Cluster, of balancerKey) *balancer {
 	version := balancerVersion{balancerKey: of, serial: c.s.serial(of.source), protocol: cl.Protocol}
-	cluster := c.s.clusters[cl.Name]
+	c.use(version)
 
-	if kept := c.kept(cl.Name); kept != nil {
-		if b := kept.balancers[version]; b != nil {
-			c.reused[b] = true
-			return b
-		}
-
-		cluster = c.unshare(kept)
-	}
-
-	b := cluster.balancers[version]
+	b := c.s.clusters[cl.Name].balancer(version)
 	if b == nil {
+		cluster := c.editCluster(cl.Name)
 		b = c.buildBalancer(cl, version)
 		cluster.balancers[version] = b
 	}
@@ -252,10 +233,9 @@ func (c *routeCompiler) balancer(cl *proxy.Cluster, of balancerKey) *balancer {
 	return b
 }
 
-func (c *routeCompiler) buildBalancer(cl *proxy.Cluster, of balancerVersion) *balancer {
-	s, now := c.s, time.Now()
+func (c *compiler) buildBalancer(cl *proxy.Cluster, of balancerVersion) *balancer {
+	s := c.s
 	cluster, previous := s.clusters[cl.Name], c.before.clusters[cl.Name]
-	renew := c.kept(cl.Name) == nil // reused balancers would keep the stale endpoint, so leave it to the sweep
 
 	specs := make([]proxy.Endpoint, 0, len(cl.Endpoints))
 	endpoints := make([]*endpoint, 0, len(cl.Endpoints))
@@ -280,7 +260,7 @@ func (c *routeCompiler) buildBalancer(cl *proxy.Cluster, of balancerVersion) *ba
 		e := cluster.find(&key)
 		if e == nil {
 			e = previous.find(&key)
-			if e == nil || renew && e.stale(now) {
+			if e == nil || e.stale(c.now) {
 				e = c.plane.meshDialer.newEndpoint(s, key, cl.Port)
 			}
 
@@ -292,8 +272,8 @@ func (c *routeCompiler) buildBalancer(cl *proxy.Cluster, of balancerVersion) *ba
 	}
 
 	b := newBalancer(&c.plane.telemetry, s, of.balancerKey, cl, specs, endpoints)
-	if previous != nil && previous.balancers[of] != nil {
-		b.pool.Inherit(previous.balancers[of].pool)
+	if old := previous.balancer(of); old != nil {
+		b.pool.Inherit(old.pool)
 	}
 
 	return b

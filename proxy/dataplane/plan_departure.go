@@ -24,15 +24,17 @@ type departure struct {
 	over    bool      // the next snapshot drops it
 }
 
-// compileDepartures carries over the ports that this plan or an earlier one has removed. Call it after the plan's own inbounds.
-func (s *snapshot) compileDepartures(before *snapshot, apps *appdial.Dialer) {
+// compileDepartures carries over the ports that this plan or an earlier one has removed. Call it after the plan's own inbounds. removed
+// may also have those that only changed.
+func (c *compiler) compileDepartures(removed []*proxy.Inbound) {
+	s, before := c.s, c.before
 	s.departures = map[string]*departure{}
 	for name, d := range before.departures {
 		if s.inbounds[name] == nil && !d.over {
 			s.departures[name] = new(*d)
 		}
 	}
-	for _, in := range before.config.Inbounds {
+	for _, in := range removed {
 		if s.inbounds[in.ServerName] == nil && in.Role == nil && !readiness.IsProbe(in.ServerName) { // roles and readiness end at once
 			s.departures[in.ServerName] = &departure{route: before.inbounds[in.ServerName], since: time.Now(), accepts: true}
 		}
@@ -43,19 +45,20 @@ func (s *snapshot) compileDepartures(before *snapshot, apps *appdial.Dialer) {
 			delete(s.departures, name)
 			continue
 		}
+		c.enterService(d.route.destination)
 		in := *d.route
 		in.policy, in.leaf, in.admission, in.limits = policy.compiled, cmp.Or(s.leaves[in.Service], in.leaf), nil, nil
 		d.route = &in
-		if renamed := s.renamed(before, apps, &in); renamed != nil {
+		if renamed := c.renamedPort(&in); renamed != nil {
 			if in.Port = renamed.Port; d.accepts {
-				s.inbounds[name] = renamed
+				c.addInbound(name, renamed)
 			}
 			continue
 		}
 		if d.accepts = d.accepts && s.canServeLate(before, &in); d.accepts {
-			in.app = s.compileApp(before, apps, in.Inbound, appdial.SeedNames(in.Inbound))
-			in.localhost = s.compileLocalhost(before, apps, in.Inbound)
-			s.inbounds[name] = &in
+			in.app = c.compileApp(in.Inbound, appdial.SeedNames(in.Inbound))
+			in.localhost = c.compileLocalhost(in.Inbound)
+			c.addInbound(name, &in)
 		}
 	}
 }
@@ -64,11 +67,11 @@ func (s *snapshot) compileDepartures(before *snapshot, apps *appdial.Dialer) {
 // undelivered, and the caller retries it on another instance.
 func (s *snapshot) canServeLate(before *snapshot, in *inboundRoute) bool {
 	// The plan may no longer have the egress rules, or a route to the authorizer or the rate limit service.
-	if in.Egress || in.traffic.RateLimitService != nil || !s.policies[in.destination].spec.Admission.For(in.Port).IsZero() {
+	if in.Egress || in.traffic.RateLimitService != nil || !s.policy(in.destination).spec.Admission.For(in.Port).IsZero() {
 		return false
 	}
-	for _, other := range s.config.Inbounds {
-		if other.Local == in.Local && other.Network == in.Network && other.Service != in.Service && before.inbounds[other.ServerName] == nil {
+	for i := range s.config.Inbounds {
+		if other := &s.config.Inbounds[i]; other.Local == in.Local && other.Network == in.Network && other.Service != in.Service && before.inbounds[other.ServerName] == nil {
 			return false // the address now belongs to a service with other intentions
 		}
 	}
@@ -83,7 +86,7 @@ func (s *snapshot) attachDepartures(filters *filterchain.Set) {
 		if in.Egress {
 			in.egressHosts = s.egressHosts
 		}
-		spec := s.policies[in.destination].spec.Admission.For(in.Port)
+		spec := s.policy(in.destination).spec.Admission.For(in.Port)
 		if spec.IsZero() {
 			continue
 		}

@@ -3,7 +3,6 @@ package dataplane
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"sync/atomic"
 	"time"
 
@@ -54,17 +53,10 @@ type balancerKey struct {
 	lastResort      bool // the stopped instances instead of the endpoints
 }
 
-// routeCompiler makes the upstream routes of the snapshot s.
-type routeCompiler struct {
-	plane     *Plane
-	s, before *snapshot
-	changed   clusterSet         // added, modified or removed since before
-	reused    map[*balancer]bool // the balancers of before that routes still use; nil if no cluster is kept
-	override  *proxy.Cluster     // replaces the cluster with its name; see keepHTTP
-}
+// cluster returns the cluster with a name, or nil. The unit being compiled then depends on it.
+func (c *compiler) cluster(name string) *proxy.Cluster {
+	c.use(clusterInput(name))
 
-// cluster returns the cluster with a name, or nil.
-func (c *routeCompiler) cluster(name string) *proxy.Cluster {
 	if c.override != nil && c.override.Name == name {
 		return c.override
 	}
@@ -72,64 +64,16 @@ func (c *routeCompiler) cluster(name string) *proxy.Cluster {
 	return c.s.clusterSpec(name)
 }
 
-func (p *Plane) compileUpstreams(s, before *snapshot, mode compileMode) error {
-	s.ports = make(map[portKey]*protocolHint, len(before.ports))
-
-	c := routeCompiler{plane: p, s: s, before: before}
-	c.updateClusters(mode == compileChanges && s.sharesBalancersWith(before))
-	defer c.finishKeptClusters()
-
-	for i := range s.config.Clusters {
-		cl := &s.config.Clusters[i]
-
-		if cl.NonMembers != nil {
-			s.nonMembers[cl.Name] = cl.NonMembers
-		}
-		if cl.RoleHolders != nil {
-			s.roleHolders[cl.Name] = cl.RoleHolders
-		}
-		if cl.Roles != nil {
-			for _, name := range cl.Failover {
-				s.roleHolders[name] = cl.RoleHolders
-			}
-		}
-	}
-
-	c.ingress()
-	for _, l := range s.config.Listeners {
-		if l.Cluster == "" && !l.Source.IsZero() {
-			if err := c.directory(l); err != nil {
-				return err
-			}
-		}
-		if !l.Kind.Upstream() && l.Kind != proxy.ListenDatagram {
-			continue
-		}
-		route, err := c.listenerRoute(l.Name, l.Source, c.cluster(l.Cluster), l.Kind == proxy.ListenGuarded)
-		if err != nil {
-			return fmt.Errorf("%s: %w", proxy.Describe(l.Cluster), err)
-		}
-		if l.Kind == proxy.ListenGuarded {
-			p.guards.protect(route, l.Workloads)
-		}
-		s.upstreams[l.Name] = route
-	}
-	s.followRepoints(before, time.Now())
-	if err := c.keepHTTP(time.Now()); err != nil {
-		return err
-	}
-	return c.admissions()
-}
-
 func (s *snapshot) stateKey(cl *proxy.Cluster, ep proxy.Endpoint) balance.Key {
 	return balance.Key{Generation: s.config.Position.Generation, Cluster: cl.Name, Node: ep.Node, Instance: ep.Instance}
 }
 
-func (c *routeCompiler) route(source spiffe.ID, cl *proxy.Cluster) (*upstreamRoute, error) {
+func (c *compiler) route(source spiffe.ID, cl *proxy.Cluster) (*upstreamRoute, error) {
 	router, err := cl.Router()
 	if err != nil {
 		return nil, err
 	}
+	c.use(source)
 	route := &upstreamRoute{
 		source: source, cluster: *cl, destination: flow.Service(cl.Service),
 		http: cl.Protocol.HTTP(), auto: cl.Protocol.OrAuto() == catalog.ProtocolAuto,
@@ -138,9 +82,7 @@ func (c *routeCompiler) route(source spiffe.ID, cl *proxy.Cluster) (*upstreamRou
 	route.waiters = &c.s.clusters[cl.Name].breaker.waiters
 	route.observePolicy = compileObservePolicy(cl)
 	if route.auto {
-		key := portKey{cl.Service, cl.Port}
-		route.memory = cmp.Or(c.s.ports[key], c.before.ports[key], &protocolHint{})
-		c.s.ports[key] = route.memory
+		route.memory = sharedState(c, portKey{cl.Service, cl.Port}, func() *protocolHint { return &protocolHint{} })
 	}
 	route.namesRules = needsRuleNames(&route.cluster.Traffic)
 	if router.Draws() {
@@ -163,20 +105,19 @@ func (c *routeCompiler) route(source spiffe.ID, cl *proxy.Cluster) (*upstreamRou
 		}
 	}
 	c.addFailover(route)
-	route.dependencies = c.dependencies(route)
 	if d := route.choices[0]; len(route.choices) == 1 && !router.Draws() && d.failover == nil && !d.Balance.Hashes() {
 		route.fixed = d
 	}
 	return route, nil
 }
 
-func (c *routeCompiler) destination(route *upstreamRoute, choice *traffic.Choice) *destination {
+func (c *compiler) destination(route *upstreamRoute, choice *traffic.Choice) *destination {
 	target := route.router.Targets[choice.Target]
 	cl, subset := c.locateRole(c.cluster(route.cluster.ClusterOf(target)), target.Subset)
 	return c.destinationIn(route, choice, cl, subset)
 }
 
-func (c *routeCompiler) destinationIn(route *upstreamRoute, choice *traffic.Choice, cl *proxy.Cluster, subset string) *destination {
+func (c *compiler) destinationIn(route *upstreamRoute, choice *traffic.Choice, cl *proxy.Cluster, subset string) *destination {
 	d, defaults := &destination{Choice: choice, cluster: cl, subset: subset}, traffic.Defaults().Timeouts
 	if idle := choice.Timeouts.Idle; idle != *defaults.Idle || cmp.Or(choice.Action.Timeouts.Idle, d.cluster.Traffic.Settings.Timeouts.Idle) != nil {
 		d.idle = cmp.Or(idle.Std(), -1)

@@ -94,36 +94,32 @@ func (d *directory) add(t target, ports []uint16, key string) {
 	}
 }
 
-// directory makes a route of each destination of a listener.
-func (c *routeCompiler) directory(l proxy.Listener) error {
+// directory indexes the destinations of a listener. Their routes are separate units.
+func (c *compiler) directory(l proxy.Listener) error {
 	before := cmp.Or(c.before.directories[l.Name], &directory{querySlots: make(chan struct{}, maxAgentQueries)})
 	d := &directory{source: l.Source, via: l.Via, egress: l.Egress, routes: map[target]string{}, lastTouched: map[string]*atomic.Int64{}, querySlots: before.querySlots}
 	d.adopted = adoptedAddresses(l)
+	c.use(destinationsInput{})
 	if l.Guarded() {
 		d.guard = c.plane.guards.newGuard(l.Workloads)
 	}
 	for _, to := range l.Destinations {
-		cluster := c.cluster(to.Cluster)
+		cluster := c.s.clusterSpec(to.Cluster)
 		if cluster == nil {
 			return fmt.Errorf("listener %s: unknown cluster %s", l.Name, to.Cluster)
 		}
-		key := l.Name + " " + to.Cluster
-		guarded := l.Guarded() && !l.Kind.Datagrams()
-		route, err := c.listenerRoute(key, l.Source, cluster, guarded)
-		if err != nil {
-			return fmt.Errorf("%s: %w", proxy.Describe(to.Cluster), err)
+		if to.Group != "" { // see floatingAddresses
+			c.use(clusterInput(to.Cluster))
 		}
-		if guarded {
-			c.plane.guards.protect(route, l.Workloads)
-		}
-		c.s.upstreams[key], d.lastTouched[key] = route, cmp.Or(before.lastTouched[key], &atomic.Int64{})
+		key := destinationKey(l.Name, to.Cluster)
+		d.lastTouched[key] = cmp.Or(before.lastTouched[key], &atomic.Int64{})
 		var names []target
 		for _, address := range to.Addresses {
 			names = append(names, target{address: netip.AddrPortFrom(address, proxy.AnyPort)})
 		}
 		named := !to.Instance || to.Selector != "" || to.Peer != ""
 		if named {
-			names = append(names, target{service: route.destination, selector: to.Selector, peer: to.Peer})
+			names = append(names, target{service: flow.Service(cluster.Service), selector: to.Selector, peer: to.Peer})
 		}
 		for _, t := range names {
 			if _, known := d.routes[t]; !known && named {

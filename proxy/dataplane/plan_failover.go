@@ -1,7 +1,6 @@
 package dataplane
 
 import (
-	"cmp"
 	"math/rand/v2"
 	"slices"
 	"strings"
@@ -14,7 +13,7 @@ import (
 
 // locateRole returns the cluster and subset that have a target's instances. They differ from the given ones if the subset is a
 // role whose holder is in a peer mesh.
-func (c *routeCompiler) locateRole(cl *proxy.Cluster, subset string) (*proxy.Cluster, string) {
+func (c *compiler) locateRole(cl *proxy.Cluster, subset string) (*proxy.Cluster, string) {
 	if cl.Roles == nil {
 		return cl, subset
 	}
@@ -76,7 +75,7 @@ type priorityKey struct {
 }
 
 // addFailover adds failover destinations to those in the route's own cluster, as extra targets unknown to the router.
-func (c *routeCompiler) addFailover(route *upstreamRoute) {
+func (c *compiler) addFailover(route *upstreamRoute) {
 	for _, home := range route.choices {
 		cl := home.cluster
 		if len(cl.Failover) == 0 || cl.Traffic.Settings.PeerFailover == nil || cl.Name != route.cluster.Name || home.Choice == home.Action.MirrorTo {
@@ -84,8 +83,8 @@ func (c *routeCompiler) addFailover(route *upstreamRoute) {
 		}
 		f := &failover{settings: cl.Traffic.Settings.PeerFailover, home: home}
 		key := priorityKey{cl.Name, home.subset, f.settings.MaxLatency}
-		f.Priority = cmp.Or(c.s.priorities[key], c.before.priorities[key], &balance.Priority{})
-		c.s.priorities[key], home.failover = f.Priority, f
+		f.Priority = sharedState(c, key, func() *balance.Priority { return &balance.Priority{} })
+		home.failover = f
 		for _, ep := range cl.Endpoints {
 			if ep.Tier == 0 && ep.In(home.subset) {
 				f.fresh = append(f.fresh, c.s.clusters[cl.Name].states.State(c.s.stateKey(cl, ep)))
@@ -98,7 +97,7 @@ func (c *routeCompiler) addFailover(route *upstreamRoute) {
 }
 
 // peerRoute adds the targets of one of a failover's peer meshes to a route.
-func (c *routeCompiler) peerRoute(route *upstreamRoute, f *failover, far *proxy.Cluster) *peerRoute {
+func (c *compiler) peerRoute(route *upstreamRoute, f *failover, far *proxy.Cluster) *peerRoute {
 	p := &peerRoute{router: route.router.AtPeer(f.home.Choice, far.Traffic), offset: len(route.targets)}
 	route.targets = append(route.targets, make([]*balancer, len(p.router.Targets))...)
 

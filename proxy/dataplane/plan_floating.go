@@ -88,19 +88,6 @@ func (s *snapshot) candidateEndpoint(group floating.Key, instance floating.Insta
 	return proxy.Endpoint{}, false
 }
 
-// changesCandidates reports whether new endpoints affect the floating addresses, which takes a compilation.
-func (s *snapshot) changesCandidates(changed clusterSet) bool {
-	for _, l := range s.config.Listeners {
-		for _, to := range l.Destinations {
-			if to.Group != "" && changed[to.Cluster] {
-				return true
-			}
-		}
-	}
-
-	return false
-}
-
 // keyAt returns the key of snapshot.upstreams for the connections to an address that stay with one instance. It leads nowhere if
 // that instance has left the plan. It is empty if they follow the address's own route instead.
 func (d *directory) keyAt(listener string, address netip.AddrPort, instance floating.Instance) string {
@@ -108,5 +95,5 @@ func (d *directory) keyAt(listener string, address netip.AddrPort, instance floa
 		return ""
 	}
 
-	return listener + " " + d.floating[address].clusters[instance]
+	return destinationKey(listener, d.floating[address].clusters[instance])
 }

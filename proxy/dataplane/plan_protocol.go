@@ -9,7 +9,6 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
-	"github.com/meshd/meshd/proxy/internal/appdial"
 	"github.com/meshd/meshd/proxy/internal/link"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
@@ -94,23 +93,23 @@ func (h tunneledHandler) Handle(ex *l7.Exchange) l7.Response {
 	return h.inboundHandler.Handle(ex)
 }
 
-// renamed returns the route of the port that has taken over a removed port's socket on the same instance, or nil. Late calls to the
+// renamedPort returns the route of the port that has taken over a removed port's socket on the same instance, or nil. Late calls to the
 // old name get all of the new name's checks.
-func (s *snapshot) renamed(before *snapshot, apps *appdial.Dialer, old *inboundRoute) *inboundRoute {
-	at := slices.IndexFunc(s.config.Inbounds, func(in proxy.Inbound) bool {
+func (c *compiler) renamedPort(old *inboundRoute) *inboundRoute {
+	at := slices.IndexFunc(c.s.config.Inbounds, func(in proxy.Inbound) bool {
 		return in.Service == old.Service && in.Instance == old.Instance && in.Local == old.Local && in.Network == old.Network &&
 			in.Protocol.SameTransport(old.Protocol)
 	})
 	if at < 0 {
 		return nil
 	}
-	route := s.compileInbound(before, apps, s.config.Inbounds[at])
+	route := c.compileInbound(c.s.config.Inbounds[at])
 	route.calls, route.former = old.calls, old.remember()
 	return route
 }
 
 // splitProtocols adjusts a destination whose instances use different protocols. key identifies its balancer.
-func (c *routeCompiler) splitProtocols(d *destination, key balancerKey) {
+func (c *compiler) splitProtocols(d *destination, key balancerKey) {
 	for _, e := range d.cluster.Endpoints {
 		d.mixed = d.mixed || e.Protocol != ""
 		d.someHTTP2 = d.someHTTP2 || e.Protocol.HTTP() && e.Protocol != catalog.ProtocolHTTP

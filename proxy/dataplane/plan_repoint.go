@@ -2,7 +2,7 @@ package dataplane
 
 import (
 	"cmp"
-	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -25,30 +25,69 @@ type upstreamSocket struct {
 	readyBy  time.Time // while the route is pending: when to stop waiting for it
 }
 
+// upstreamSocketKey returns a listener's key in snapshot.sockets, or "" if it can't be repointed.
+func upstreamSocketKey(l *proxy.Listener) string {
+	if !l.Kind.Upstream() {
+		return ""
+	}
+	return l.LocalSocket()
+}
+
+// updateSockets updates the history of the sockets whose listeners differ.
+func (c *compiler) updateSockets(removed, added []*proxy.Listener) {
+	c.s.sockets = maps.Clone(c.s.sockets) // followRepoints modifies it too
+
+	previous := map[string]upstreamSocket{}
+	for _, l := range removed {
+		if key := upstreamSocketKey(l); key != "" {
+			socket := c.s.sockets[key]
+			socket.listener = *l
+			previous[key] = socket
+			delete(c.s.sockets, key)
+		}
+	}
+	for _, l := range added {
+		key := upstreamSocketKey(l)
+		if socket := previous[key].next(*l, c.now); len(socket.former) > 0 {
+			c.s.sockets[key], c.renamed[l.Name] = socket, previous[key].listener.Name
+		}
+	}
+}
+
 // followRepoints makes the former names of each socket lead to its current route. A route that was just repointed and can't serve
 // yet goes into snapshot.pending instead of snapshot.upstreams, so that calls wait for it and other routes need no check.
-func (s *snapshot) followRepoints(before *snapshot, now time.Time) {
-	s.sockets, s.pending = make(map[string]upstreamSocket, len(s.config.Listeners)), map[string]*upstreamRoute{}
-	for _, l := range s.config.Listeners {
-		key := l.LocalSocket()
-		if key == "" || !l.Kind.Upstream() {
-			continue
-		}
-		socket := before.sockets[key].next(l, now)
-		route, routes := s.upstreams[l.Name], s.upstreams
-		if now.Before(socket.readyBy) && !s.canServe(route) {
-			delete(s.upstreams, l.Name)
-			routes, s.pending[l.Name] = s.pending, route
+func (s *snapshot) followRepoints(now time.Time) {
+	s.pending, s.aliases = map[string]*upstreamRoute{}, nil
+	for key, socket := range s.sockets {
+		if name := socket.listener.Name; now.Before(socket.readyBy) && !s.canServe(s.upstreams[name]) {
+			s.pending[name] = s.upstreams[name]
+			delete(s.upstreams, name)
 		} else {
 			socket.readyBy = time.Time{}
+			s.sockets[key] = socket
+		}
+	}
+	for _, key := range slices.Sorted(maps.Keys(s.sockets)) { // two sockets can have the same former name
+		socket, routes := s.sockets[key], s.upstreams
+		if !socket.readyBy.IsZero() {
+			routes = s.pending
 		}
 		for _, name := range socket.former {
-			if s.upstreams[name] == nil {
-				routes[name] = route
+			if s.upstreams[name] == nil && s.pending[name] == nil {
+				routes[name], s.aliases = routes[socket.listener.Name], append(s.aliases, name)
 			}
 		}
-		s.sockets[key] = socket
 	}
+}
+
+// ownRoutes returns a copy of upstreams as it was before followRepoints.
+func (s *snapshot) ownRoutes() map[string]*upstreamRoute {
+	routes := maps.Clone(s.upstreams)
+	maps.Copy(routes, s.pending)
+	for _, name := range s.aliases {
+		delete(routes, name)
+	}
+	return routes
 }
 
 // next returns the socket's history once it belongs to l.
@@ -100,29 +139,27 @@ func (a *activePlan) awaitRepoint(listener string) *snapshot {
 	}
 }
 
-// keepHTTP compiles upstreamRoute.forHTTP for the TCP routes that recently had HTTP clients. A TCP port accepts HTTP from other
+// keepHTTP compiles upstreamRoute.forHTTP for a TCP route that recently had HTTP clients. A TCP port accepts HTTP from other
 // proxies, and authorizes each request.
-func (c *routeCompiler) keepHTTP(now time.Time) error {
-	for _, routes := range []map[string]*upstreamRoute{c.before.upstreams, c.before.pending} {
-		for key, was := range routes {
-			route, until := cmp.Or(c.s.upstreams[key], c.s.pending[key]), was.httpUntil
-			if was.http || was.auto && was.memory.is() == portHTTP {
-				until = now.Add(lastRequestTime)
-			}
-			if route == nil || route.forHTTP != nil || !now.Before(until) {
-				continue
-			}
-			if route.httpUntil = until; route.cluster.Protocol != catalog.ProtocolTCP {
-				continue
-			}
-			cluster, apart := route.cluster, *c
-			cluster.Protocol = catalog.ProtocolAuto
-			apart.override = &cluster
-			var err error
-			if route.forHTTP, err = apart.route(route.source, &cluster); err != nil {
-				return fmt.Errorf("%s: %w", proxy.Describe(cluster.Name), err)
-			}
+func (c *compiler) keepHTTP(key string, route *upstreamRoute) (err error) {
+	for _, name := range []string{key, c.renamed[key]} {
+		switch was := cmp.Or(c.before.upstreams[name], c.before.pending[name]); {
+		case was == nil:
+		case was.http || was.auto && was.memory.is() == portHTTP:
+			route.httpUntil = c.now.Add(lastRequestTime)
+		case was.httpUntil.After(c.now) && was.httpUntil.After(route.httpUntil):
+			route.httpUntil = was.httpUntil
 		}
 	}
-	return nil
+	if route.httpUntil.IsZero() || route.cluster.Protocol != catalog.ProtocolTCP {
+		return nil
+	}
+	c.use(everyPlanInput{}) // so that it expires
+
+	cluster := route.cluster
+	cluster.Protocol = catalog.ProtocolAuto
+	c.override = &cluster
+	route.forHTTP, err = c.route(route.source, &cluster)
+	c.override = nil
+	return err
 }

@@ -2,9 +2,9 @@ package dataplane
 
 import (
 	"context"
-	"maps"
+	"fmt"
+	"log/slog"
 	"os"
-	"reflect"
 	"slices"
 	"time"
 
@@ -13,160 +13,100 @@ import (
 	"github.com/meshd/meshd/proxy/internal/delta"
 )
 
-// maxQuickEndpoints is roughly how many endpoints can be recompiled in a millisecond.
-const maxQuickEndpoints = 1000
+// Apply applies a complete plan, or returns an error and changes nothing. keys holds all of the process's leaf certificates.
+// sockets holds the listening sockets by listener name; Apply duplicates them. Once it returns, the plan governs new connections and
+// requests, and existing ones that it denies are closed. A listener without a socket waits for one. A listener that was removed is
+// closed, but its connections continue unless they are denied. An ingress gateway's continue for up to proxy.LingerTime.
+func (p *Plane) Apply(ctx context.Context, plan proxy.Config, keys []*ca.Leaf, sockets map[string]*os.File) (Applied, error) {
+	if err := plan.Validate(); err != nil {
+		return Applied{}, fmt.Errorf("proxy configuration %s: %w", plan.Position, err)
+	}
 
-// compileMode says whether a compilation may rely on the previous plan.
-type compileMode int
+	// The next plan is compared with these lists, and the caller may edit its own.
+	plan.Listeners, plan.Inbounds = slices.Clone(plan.Listeners), slices.Clone(plan.Inbounds)
+	plan.Clusters, plan.Policies = slices.Clone(plan.Clusters), slices.Clone(plan.Policies)
 
-const (
-	compileAll compileMode = iota
-	compileChanges
-)
+	return applyPlan(ctx, p, plan, slices.Clone(keys), sockets, compileOptions{all: true})
+}
 
 // Updater applies a series of immutable plans to a Plane, and recompiles only what changed.
 type Updater struct {
 	Plane *Plane
-	// BeforeSlowWork is called before work that may compute for milliseconds. Required.
+	// BeforeSlowWork is called before work that may compute for milliseconds. It must not call the Plane.
 	BeforeSlowWork func()
 }
 
-// Apply is like Plane.Apply, but the caller must never modify the plan. Unless the change's scope is delta.General, the plan must be
-// valid, and the keys and sockets must be the same as in the previous call.
+// Apply is like Plane.Apply, but the plan must be valid, keys must have one certificate per identity, and the caller must never modify
+// either. It is fastest if their lists are sorted by name. Unless the change's scope is delta.General, the keys and sockets must be the
+// same as in the previous call.
 func (u Updater) Apply(ctx context.Context, plan proxy.Config, change delta.Change, keys []*ca.Leaf, sockets map[string]*os.File) (Applied, error) {
-	if change.Scope != delta.General && u.patch(plan, change.Clusters, keys) { //nolint:contextcheck,nolintlint // servers outlive the call
-		return Applied{Open: u.Plane.conns.live.Len()}, nil
-	}
-
-	u.BeforeSlowWork()
-
-	return applyPlan(ctx, u.Plane, plan, keys, sockets, compileChanges)
+	return applyPlan(ctx, u.Plane, plan, keys, sockets, compileOptions{endpointsOnly: change.Scope != delta.General, beforeSlowWork: u.BeforeSlowWork})
 }
 
-// patch applies a new revision and new endpoints, or returns false if that takes a compilation. Neither can deny anything, so it doesn't
-// review connections or wake an idle plane.
-func (u Updater) patch(plan proxy.Config, changed []proxy.Cluster, keys []*ca.Leaf) bool {
-	p := u.Plane
-
+func applyPlan(
+	ctx context.Context, p *Plane, plan proxy.Config, keys []*ca.Leaf, sockets map[string]*os.File, options compileOptions,
+) (Applied, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-
 	if p.stopped {
-		return false
+		return Applied{}, ErrStopped
 	}
-
 	p.roles.Update(plan, keys)
-
-	before := p.plan.current()
-	next := new(*before)
-	next.config = p.roles.Resolved()
-
-	for i := range next.config.Clusters {
-		cluster := &next.config.Clusters[i]
-		if cluster.Roles != nil && !reflect.DeepEqual(cluster, before.clusterSpec(cluster.Name)) {
-			return false // a role probe has a new result
-		}
+	c, err := p.compile(p.roles.Resolved(), keys, options) //nolint:contextcheck // new servers outlive the call
+	if err != nil {
+		p.roles.Update(p.planned, p.plan.current().keys)
+		return Applied{}, err
 	}
-
-	if len(changed) > 0 && !u.patchRoutes(next, before, changed) {
-		return false
-	}
-
-	now := time.Now()
 	p.planned = plan
+	next, now := c.s, time.Now()
 	p.plan.appliedAt.Store(now.UnixNano())
-	p.telemetry.metrics.PlanAdvanced(plan.Position.Revision, now)
+	p.telemetry.metrics.PlanApplied(plan.TrustDomain, plan.Position.Revision, now, c.leaves)
+
+	// Endpoints can't deny anything, so they need no review, and don't wake an idle plane.
+	if c.endpointsOnly {
+		p.plan.snapshot.Store(next)
+		if next.replaced != c.before.replaced {
+			close(c.before.replaced)
+		}
+		c.retire()
+		return Applied{Open: p.conns.live.Len()}, nil
+	}
+
+	p.telemetry.access.SetTarget(plan.AccessLog)
+	p.telemetry.outbox.Switch(plan.Tracing != nil)
+	p.telemetry.routes.enabled.Store(plan.RouteMetrics)
+	p.appDialer.Networks.Update(plan.Inbounds, sockets)
+	p.meshGateway.Apply(plan, next.certificate, next.limits.Connections)
+	p.outages.review(ctx, next, now) // first, so that the plan's first rejection finds its revision
+	closed := p.replace(ctx, now, c)
+	if p.series.Crowded() && !p.shutdown.draining.Load() {
+		p.series.Release(now, next.plannedServices())
+	}
+	p.listeners.update(ctx, plan.Listeners, sockets)
+	p.holds.update(next, &p.listeners)
+	p.activity.touch()
+	open := p.conns.live.Len()
+	level := slog.LevelDebug
+	if closed > 0 {
+		level = slog.LevelInfo
+	}
+	p.log.LogAttrs(ctx, level, "configuration applied", slog.String("position", plan.Position.String()),
+		slog.Int("closed", closed), slog.Int("open", open))
+	return Applied{Closed: closed, Open: open}, nil
+}
+
+// replace activates a compiled snapshot, and returns the number of connections and streams that were closed as a result. p.mu must be
+// held.
+func (p *Plane) replace(ctx context.Context, now time.Time, c *compiler) int {
+	next := c.s
+	p.rateLimits.attach(c.inbounds, next.departures)
+	next.attachDepartures(p.filters)          //nolint:contextcheck // as below
+	next.attachFilters(c.inbounds, p.filters) //nolint:contextcheck // a filter outlives the plan that starts it
 	p.plan.snapshot.Store(next)
-
-	if next.replaced != before.replaced {
-		close(before.replaced)
-	}
-
-	for _, cluster := range changed {
-		before.clusters[cluster.Name].retire(next.clusters[cluster.Name])
-	}
-
-	return true
-}
-
-// patchRoutes recompiles the routes to the changed clusters in next, which is a shallow copy of before. These routes need the same
-// balancers from other clusters as before, so the shared clusters aren't modified.
-func (u Updater) patchRoutes(next, before *snapshot, changed []proxy.Cluster) bool {
-	names, endpoints := make(clusterSet, len(changed)), 0
-	for _, cluster := range changed {
-		names[cluster.Name] = true
-		endpoints += len(cluster.Endpoints)
-	}
-
-	if len(before.pending) > 0 || names.affectsAdmission(before) || before.changesCandidates(names) {
-		return false
-	}
-
-	if endpoints > maxQuickEndpoints || len(next.config.Gateways) > 0 {
-		u.BeforeSlowWork()
-	}
-
-	next.replaced = make(chan struct{})
-	next.upstreams = maps.Clone(before.upstreams)
-	next.clusters = maps.Clone(before.clusters)
-	next.ports = maps.Clone(before.ports)
-	next.priorities = maps.Clone(before.priorities)
-
-	c := routeCompiler{plane: u.Plane, s: next, before: before}
-	for _, cluster := range changed {
-		c.addCluster(cluster)
-	}
-
-	c.ingress()
-
-	for key, old := range before.upstreams {
-		if !names.affects(old) {
-			continue
-		}
-
-		route, err := c.route(old.source, c.cluster(old.cluster.Name))
-		if err != nil || old.forHTTP != nil {
-			return false
-		}
-
-		if old.guard != nil {
-			u.Plane.guards.protect(route, old.guard.workloads)
-		}
-
-		route.httpUntil = old.httpUntil
-		next.upstreams[key] = route
-	}
-
-	return true
-}
-
-// clusterSet is a set of cluster names.
-type clusterSet map[string]bool
-
-// affects reports whether a route, which may be nil, can lead to one of the clusters.
-func (set clusterSet) affects(route *upstreamRoute) bool {
-	if route == nil {
-		return false
-	}
-
-	return set[route.cluster.Name] ||
-		slices.ContainsFunc(route.cluster.Failover, func(name string) bool { return set[name] }) ||
-		slices.ContainsFunc(route.choices, func(d *destination) bool { return set[d.cluster.Name] })
-}
-
-// affectsAdmission reports whether a port calls one of the clusters to admit requests, or holds requests until the snapshot is replaced.
-func (set clusterSet) affectsAdmission(s *snapshot) bool {
-	for _, in := range s.inbounds {
-		a := in.admission
-
-		switch {
-		case a == nil:
-		case a.limiter != nil && set.affects(a.limiter.route):
-			return true
-		case a.authorizer != nil && (a.authorizer.unknown() || set.affects(a.authorizer.route)):
-			return true
-		}
-	}
-
-	return false
+	p.floating.tracker.Update(next.floatingGroups(), next.trustEpoch) //nolint:contextcheck // watches outlive the plan
+	close(c.before.replaced)
+	c.spend(p.conns.live.Len() + p.conns.dialed.Len())
+	closed := p.conns.review(ctx, now, next, !c.before.config.Bundle.SameRoots(next.config.Bundle))
+	c.retire()
+	return closed
 }

@@ -3,7 +3,9 @@ package dataplane_test
 import (
 	"fmt"
 	"log/slog"
+	"maps"
 	"math/rand/v2"
+	"net/netip"
 	"reflect"
 	"slices"
 	"strconv"
@@ -15,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
@@ -83,12 +86,20 @@ func callersPlan(bundle ca.Bundle, callers, destinations, instances int) proxy.C
 		}
 	}
 
-	config.Policies = []proxy.Policy{{Service: flow.Service(service("c0"))}}
-	config.Inbounds = []proxy.Inbound{{
-		ServerName: proxy.ServerName("main", "a", "c0", "default"), Service: service("c0"), Instance: "a", Port: "main", Local: "127.0.0.1:1",
-	}}
+	for c := range callers {
+		name := "c" + strconv.Itoa(c)
+		config.Policies = append(config.Policies, proxy.Policy{Service: flow.Service(service(name))})
+		config.Inbounds = append(config.Inbounds, inboundOf(name, "main", 1+c))
+	}
 
 	return config
+}
+
+func inboundOf(name, port string, local int) proxy.Inbound {
+	return proxy.Inbound{
+		ServerName: proxy.ServerName(port, "a", name, "default"), Service: service(name), Instance: "a", Port: port,
+		Local: "127.0.0.1:" + strconv.Itoa(local),
+	}
 }
 
 func numberedEndpoints(name string, n int) (endpoints []proxy.Endpoint) {
@@ -128,6 +139,62 @@ func randomEndpoints(r *rand.Rand, name string) []proxy.Endpoint {
 	return endpoints
 }
 
+// mutateInbounds makes a random change to the ports and policies of the local services.
+func mutateInbounds(r *rand.Rand, config *proxy.Config) {
+	name := pickOne(r, "c0", "c1")
+	fresh := inboundOf(name, pickOne(r, "main", "admin"), 1+r.IntN(3))
+	config.Inbounds = slices.DeleteFunc(slices.Clone(config.Inbounds), func(in proxy.Inbound) bool { return in.ServerName == fresh.ServerName })
+
+	fresh.Protocol = pickOne(r, "", catalog.ProtocolHTTP, catalog.ProtocolHTTP2)
+	fresh.ConsulName = pickOne(r, "", name+".consul", "shared.consul")
+	fresh.Staged, fresh.Egress = r.IntN(3) == 0, r.IntN(8) == 0
+
+	if r.IntN(3) > 0 {
+		config.Inbounds = append(config.Inbounds, fresh)
+	}
+
+	pickOne(r,
+		func() {},
+		func() { config.SwappedPorts = pickOne(r, nil, []string{fresh.Local}) },
+		func() {
+			config.Egress = pickOne(r, nil, []catalog.Egress{{Name: "192.0.2.1", Service: name, Ports: []uint16{80}}})
+		},
+		func() {
+			second := proxy.Policy{Service: flow.Service(service("c1"))}
+			config.Policies = pickOne(r, config.Policies[:1], []proxy.Policy{config.Policies[0], second})
+		},
+	)()
+}
+
+// mutateDirectory replaces or removes a listener whose callers choose their destinations.
+func mutateDirectory(r *rand.Rand, config *proxy.Config) {
+	captured := proxy.Listener{Name: "captured", Kind: proxy.ListenCaptured, Address: "127.0.0.1:8000", Source: service(pickOne(r, "c0", "c0", "c1"))}
+
+	for i, cluster := range config.Clusters {
+		if r.IntN(3) > 0 {
+			captured.Destinations = append(captured.Destinations, proxy.Destination{
+				Cluster: cluster.Name, Addresses: []netip.Addr{netip.AddrFrom4([4]byte{192, 0, 2, byte(i)})}, Ports: []uint16{80},
+				Group: pickOne(r, "", "", "", "vip"),
+			})
+		}
+	}
+
+	config.Listeners = slices.DeleteFunc(config.Listeners, func(l proxy.Listener) bool { return l.Name == captured.Name })
+	if r.IntN(5) > 0 || len(config.Listeners) == 0 {
+		config.Listeners = append(config.Listeners, captured)
+	}
+}
+
+func gatewayTo(cluster string) []proxy.Gateway {
+	g := proxy.Gateway{Source: service("c1"), Clusters: []string{cluster}}
+	g.Spec = gateway.Gateway{
+		Name: "edge", Listeners: []gateway.Listener{{Name: "http", Port: 80, Protocol: gateway.HTTP}},
+		Sites: []gateway.Site{{Name: "shop", Hosts: []string{"shop.example.com"}, Service: "t0"}},
+	}
+
+	return []proxy.Gateway{g}
+}
+
 // mutatePlan returns a copy of config with a random change, which may be invalid.
 func mutatePlan(r *rand.Rand, config, initial proxy.Config) proxy.Config {
 	if r.IntN(3) == 0 {
@@ -141,8 +208,8 @@ func mutatePlan(r *rand.Rand, config, initial proxy.Config) proxy.Config {
 	config.Policies = slices.Clone(config.Policies)
 
 	cluster, listener := &config.Clusters[r.IntN(len(config.Clusters))], &config.Listeners[r.IntN(len(config.Listeners))]
-	policy, other := &config.Policies[0], pickOne(r, initial.Clusters...)
-	rules := []intentions.Intention{{Source: "web", Destination: "c0", Action: pickOne(r, intentions.Allow, intentions.Deny, "bad")}}
+	policy, other := &config.Policies[r.IntN(len(config.Policies))], pickOne(r, initial.Clusters...)
+	rules := []intentions.Intention{{Source: "web", Destination: policy.Service.Name, Action: pickOne(r, intentions.Allow, intentions.Deny, "bad")}}
 
 	pickOne(r,
 		func() {},
@@ -160,10 +227,28 @@ func mutatePlan(r *rand.Rand, config, initial proxy.Config) proxy.Config {
 		func() { config.Clusters = append(config.Clusters, other) },
 		func() { config.Listeners = config.Listeners[:max(len(config.Listeners)-1, 1)] },
 		func() { config.Listeners = append(config.Listeners, pickOne(r, initial.Listeners...)) },
-		func() { listener.Kind = proxy.ListenGuarded },
+		func() { mutateInbounds(r, &config) },
+		func() { mutateInbounds(r, &config) },
+		func() { mutateInbounds(r, &config) },
+		func() { mutateDirectory(r, &config) },
+		func() { mutateDirectory(r, &config) },
+		func() { config.Gateways = pickOne(r, nil, gatewayTo(other.Name), gatewayTo(cluster.Name)) },
+		func() { listener.Name = pickOne(r, "x", "y", other.Name) },
+		func() {
+			second := &config.Listeners[r.IntN(len(config.Listeners))]
+			listener.Address, second.Address = second.Address, listener.Address
+		},
+		func() { cluster.Service = other.Service },
+		func() {
+			if listener.Kind == proxy.ListenUpstream {
+				listener.Kind = proxy.ListenGuarded
+			}
+		},
 		func() {
 			for i := range config.Listeners {
-				config.Listeners[i].Kind = proxy.ListenUpstream
+				if config.Listeners[i].Kind == proxy.ListenGuarded {
+					config.Listeners[i].Kind = proxy.ListenUpstream
+				}
 			}
 		},
 		func() { listener.Source = pickOne(r, initial.Listeners...).Source },
@@ -186,7 +271,12 @@ func mutatePlan(r *rand.Rand, config, initial proxy.Config) proxy.Config {
 		func() { policy.Observed = pickOne(r, nil, rules) },
 		func() { policy.Traffic = pickOne(r, nil, map[string]traffic.Callee{"main": {Follow: true}}) },
 		func() {
-			policy.Admission.ExtAuthz = &traffic.ExtAuthz{Remote: traffic.Remote{Service: "default/t0", Port: "main"}}
+			limit := traffic.ScopedLimit{RateLimit: traffic.RateLimit{Total: hourly(1)}}
+			policy.Traffic = map[string]traffic.Callee{"main": {RateLimits: []traffic.ScopedLimit{limit}}}
+		},
+		func() {
+			server := pickOne(r, traffic.Remote{Service: "default/t0", Port: "main"}, traffic.Remote{Address: "127.0.0.1:2"})
+			policy.Admission.ExtAuthz = pickOne(r, nil, &traffic.ExtAuthz{Remote: server}, &traffic.ExtAuthz{Remote: server})
 		},
 	)()
 
@@ -198,7 +288,7 @@ func TestIncrementalPlansEqualFullRebuilds(t *testing.T) {
 	initial := callersPlan(authority.bundle(t), 2, 3, 2)
 	scopes := map[delta.Scope]int{}
 
-	for seed := range check.Size(check.Quick(1, 10), 100) {
+	for seed := range check.Size(check.Quick(2, 12), 100) {
 		var incremental, rebuilt dataplane.SnapshotPrinter
 
 		r := rand.New(rand.NewPCG(uint64(seed), 0))
@@ -222,8 +312,14 @@ func TestIncrementalPlansEqualFullRebuilds(t *testing.T) {
 			assembled := pipeline.checkForms(t, at, config)
 			check.Must(reference.Apply(t.Context(), assembled, pipeline.keys, nil))
 
-			if r.IntN(20) == 0 {
-				pipeline.keys = []*ca.Leaf{authority.leaf(t, service("c0"), time.Hour)}
+			if r.IntN(10) == 0 {
+				id := service(pickOne(r, "c0", "c1"))
+				pipeline.keys = slices.DeleteFunc(slices.Clone(pipeline.keys), func(leaf *ca.Leaf) bool { return leaf.ID() == id })
+
+				if r.IntN(4) > 0 {
+					pipeline.keys = append(pipeline.keys, authority.leaf(t, id, time.Hour))
+				}
+
 				pipeline.apply(t, delta.Change{})
 				check.Must(reference.Apply(t.Context(), assembled, pipeline.keys, nil))
 			}
@@ -313,6 +409,67 @@ func TestUpdatesRecompileOnlyWhatChanged(t *testing.T) {
 	recompiled := dataplane.SweepRecompiles(t.Context(), pipeline.plane, time.Now().Add(5*time.Second))
 	if got, _ := dataplane.CompiledRoute(pipeline.plane, unrelated); !recompiled || got != route {
 		t.Errorf("closing a removed port: recompiled %v, kept an unrelated route %v; want both", recompiled, got == route)
+	}
+}
+
+func TestUpdatesCompileTheSameUnitsOnAnyHost(t *testing.T) {
+	authority := newAuthority(t, trustDomain)
+
+	for _, size := range []int{3, 30} {
+		config := callersPlan(authority.bundle(t), size, 2, 2)
+		pipeline := planPipeline{plane: newUnstartedPlane()}
+		pipeline.send(t, withoutService(config, "c0"))
+
+		expect := func(what string, want int, update func()) {
+			t.Helper()
+
+			before := dataplane.CompiledUnits(pipeline.plane)
+			update()
+
+			compiled := dataplane.CompiledUnits(pipeline.plane)
+			maps.DeleteFunc(compiled, func(unit any, _ bool) bool { return before[unit] })
+
+			if len(compiled) != want || pipeline.slowUpdates != 1 {
+				t.Errorf("%s next to %d services: compiled %d units, want %d; %d slow updates", what, size, len(compiled), want, pipeline.slowUpdates)
+			}
+		}
+
+		expect("a registration", 3, func() { pipeline.send(t, config) })
+		expect("a certificate", 3, func() {
+			pipeline.keys = []*ca.Leaf{authority.leaf(t, service("c0"), time.Hour)}
+			pipeline.apply(t, delta.Change{})
+		})
+		expect("an intention", 1, func() {
+			config.Policies = slices.Clone(config.Policies)
+			config.Policies[1].Intentions = []intentions.Intention{{Source: "web", Destination: "c1", Action: intentions.Deny}}
+			pipeline.send(t, config)
+		})
+		expect("a deregistration", 0, func() { pipeline.send(t, withoutService(config, "c0")) })
+	}
+}
+
+func withoutService(config proxy.Config, name string) proxy.Config {
+	config.Listeners = slices.DeleteFunc(slices.Clone(config.Listeners), func(l proxy.Listener) bool { return l.Source.Name == name })
+	config.Inbounds = slices.DeleteFunc(slices.Clone(config.Inbounds), func(in proxy.Inbound) bool { return in.Service.Name == name })
+	config.Clusters = slices.DeleteFunc(slices.Clone(config.Clusters), func(c proxy.Cluster) bool { return c.Traffic.Source.Name == name })
+	config.Policies = slices.DeleteFunc(slices.Clone(config.Policies), func(p proxy.Policy) bool { return p.Service.Name == name })
+
+	return config
+}
+
+func TestSwappedListenersKeepTheirOwnRoutes(t *testing.T) {
+	authority := newAuthority(t, trustDomain)
+	config := withEndpoints(callersPlan(authority.bundle(t), 1, 2, 1), "t0", nil)
+	pipeline := planPipeline{plane: newUnstartedPlane(), keys: []*ca.Leaf{authority.leaf(t, service("c0"), time.Hour)}}
+	pipeline.send(t, config)
+
+	config.Listeners = slices.Clone(config.Listeners)
+	waiting, ready := &config.Listeners[0], &config.Listeners[1]
+	waiting.Address, ready.Address = ready.Address, waiting.Address
+	pipeline.send(t, config)
+
+	if route, _ := dataplane.CompiledRoute(pipeline.plane, waiting.Name); route != nil {
+		t.Error("a listener that waits for its instances leads to the other listener's destination")
 	}
 }
 

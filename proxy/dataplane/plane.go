@@ -5,14 +5,12 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"maps"
 	"os"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/filterchain"
@@ -90,6 +88,7 @@ type Plane struct {
 
 	// mu serializes plan changes with sweeps and shutdown, and guards the fields below. The data path never takes it.
 	mu      pacing.Mutex
+	graph   planGraph
 	series  *metrics.Releaser
 	filters *filterchain.Set
 	planned proxy.Config // the agent's plan, without the results of role probes
@@ -180,74 +179,14 @@ func New(cfg Config) *Plane {
 		log:       p.log, dialer: p.dialer, plan: &p.plan, telemetry: t, shutdown: &p.shutdown, tasks: &p.tasks,
 	}
 
-	p.plan.snapshot.Store(p.newSnapshot(proxy.Config{}, nil))
+	p.graph = planGraph{units: map[any]*unit{}, resources: map[any]*resource{}}
+	p.plan.snapshot.Store(p.emptySnapshot())
 	cfg.Registerer.MustRegister(newEjectedCollector(p.plan.current), newLimitCollector(p.plan.current))
 	return p
 }
 
 // ReopenAccessLog opens the file of the access log again before the next line. See accesslog.Log.Reopen.
 func (p *Plane) ReopenAccessLog() { p.telemetry.access.Reopen() }
-
-// Apply applies a complete plan, or returns an error and changes nothing. keys holds all of the process's leaf certificates.
-// sockets holds the listening sockets by listener name; Apply duplicates them. Once it returns, the plan governs new connections and
-// requests, and existing ones that it denies are closed. A listener without a socket waits for one. A listener that was removed is
-// closed, but its connections continue unless they are denied. An ingress gateway's continue for up to proxy.LingerTime.
-func (p *Plane) Apply(ctx context.Context, plan proxy.Config, keys []*ca.Leaf, sockets map[string]*os.File) (Applied, error) {
-	return applyPlan(ctx, p, plan, keys, sockets, compileAll)
-}
-
-func applyPlan(ctx context.Context, p *Plane, plan proxy.Config, keys []*ca.Leaf, sockets map[string]*os.File, mode compileMode) (Applied, error) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.stopped {
-		return Applied{}, ErrStopped
-	}
-	before := p.plan.current()
-	p.roles.Update(plan, keys)
-	next, err := p.compile(p.roles.Resolved(), keys, before, mode) //nolint:contextcheck // new servers outlive the call
-	if err != nil {
-		p.roles.Update(p.planned, slices.Collect(maps.Values(before.leaves)))
-		return Applied{}, err
-	}
-	p.planned = plan
-	now := time.Now()
-	p.plan.appliedAt.Store(now.UnixNano())
-	p.telemetry.access.SetTarget(plan.AccessLog)
-	p.telemetry.outbox.Switch(plan.Tracing != nil)
-	p.telemetry.routes.enabled.Store(plan.RouteMetrics)
-	p.telemetry.metrics.PlanApplied(plan.TrustDomain, plan.Position.Revision, now, next.leaves)
-	p.appDialer.Networks.Update(plan.Inbounds, sockets)
-	p.meshGateway.Apply(plan, next.certificate, next.limits.Connections)
-	p.outages.review(ctx, next, now) // first, so that the plan's first rejection finds its revision
-	closed := p.replace(ctx, now, before, next)
-	if p.series.Crowded() && !p.shutdown.draining.Load() {
-		p.series.Release(now, next.plannedServices())
-	}
-	p.listeners.update(ctx, plan.Listeners, sockets)
-	p.holds.update(next, &p.listeners)
-	p.activity.touch()
-	open := p.conns.live.Len()
-	level := slog.LevelDebug
-	if closed > 0 {
-		level = slog.LevelInfo
-	}
-	p.log.LogAttrs(ctx, level, "configuration applied", slog.String("position", plan.Position.String()),
-		slog.Int("closed", closed), slog.Int("open", open))
-	return Applied{Closed: closed, Open: open}, nil
-}
-
-// replace activates a snapshot, and returns the number of connections and streams that were closed as a result. p.mu must be held.
-func (p *Plane) replace(ctx context.Context, now time.Time, before, next *snapshot) int {
-	p.rateLimits.attach(next)
-	next.attachDepartures(p.filters) //nolint:contextcheck // as below
-	next.attachFilters(p.filters)    //nolint:contextcheck // a filter outlives the plan that starts it
-	p.plan.snapshot.Store(next)
-	p.floating.tracker.Update(next.floatingGroups(), next.trustEpoch) //nolint:contextcheck // watches outlive the plan
-	close(before.replaced)
-	closed := p.conns.review(ctx, now, next, !before.config.Bundle.SameRoots(next.config.Bundle))
-	before.retire(next)
-	return closed
-}
 
 // Run serves traffic until ctx is done; Apply may be called before or after it starts. It then closes the remaining connections,
 // waits for its goroutines, and returns nil. Call it only once.
@@ -288,7 +227,7 @@ func (p *Plane) Run(ctx context.Context) error {
 	p.dialer.Wait()
 	p.appDialer.Egress.Wait()
 	p.appDialer.Networks.Update(nil, nil)
-	p.plan.current().retire(&snapshot{})
+	p.plan.current().retire()
 	p.conns.closeDialed()
 	return nil
 }
@@ -313,18 +252,16 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 
 	aged := s.ageDepartures(now, p.lateCalls)
 	swapChanged := !slices.Equal(s.swappedPorts, p.swap.UsablePorts(&s.config))
-	mode := compileChanges
-	if s.stale(now) {
-		mode = compileAll // replaces the pools whose peers' certificates expire soon
-	} else if !aged && !swapChanged && !s.pendingOverdue(now) {
+	stale := s.stale(now) // compiling everything replaces the pools whose peers' certificates expire soon
+	if !stale && !aged && !swapChanged && !s.pendingOverdue(now) {
 		return
 	}
-	next, err := p.compile(s.config, slices.Collect(maps.Values(s.leaves)), s, mode) //nolint:contextcheck // as in Apply
+	c, err := p.compile(s.config, s.keys, compileOptions{all: stale}) //nolint:contextcheck // as in Apply
 	if err != nil {
 		p.log.LogAttrs(ctx, slog.LevelError, "cannot recompile the proxy configuration", slog.Any("error", err))
 		return
 	}
-	p.replace(ctx, now, s, next)
+	p.replace(ctx, now, c)
 }
 
 // StopAccepting closes all listeners permanently, and returns when no more connections can be accepted. It is

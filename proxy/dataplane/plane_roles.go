@@ -3,9 +3,7 @@ package dataplane
 import (
 	"context"
 	"log/slog"
-	"maps"
 	"net"
-	"slices"
 	"time"
 
 	"github.com/meshd/meshd/proxy/dial"
@@ -41,15 +39,13 @@ func applyRoles(ctx context.Context, p *Plane) {
 		return
 	}
 
-	before := p.plan.current()
-
-	next, err := p.compile(p.roles.Resolved(), slices.Collect(maps.Values(before.leaves)), before, compileAll) //nolint:contextcheck // as in Apply
+	c, err := p.compile(p.roles.Resolved(), p.plan.current().keys, compileOptions{}) //nolint:contextcheck // as in Apply
 	if err != nil {
 		p.log.LogAttrs(ctx, slog.LevelError, "cannot apply the results of role probes", slog.Any("error", err))
 		return
 	}
 
-	p.replace(ctx, time.Now(), before, next)
+	p.replace(ctx, time.Now(), c)
 }
 
 // serveRoleProbes reports an instance's role to a caller that the intentions may allow. The link isn't in the connection table, so the

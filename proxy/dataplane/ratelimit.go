@@ -49,10 +49,11 @@ func newRateLimits(r prometheus.Registerer, m *metrics.Metrics) *rateLimits {
 // RateLimits returns the limiters, which need their shares from the leader.
 func (p *Plane) RateLimits() *ratelimit.Set { return &p.rateLimits.Set }
 
-// attach attaches limiters to the snapshot's ports. It modifies limiters in use, so the snapshot must not be rejected afterward.
-func (l *rateLimits) attach(s *snapshot) {
+// attach attaches limiters to a snapshot's new ports, which must include all that have any. It modifies limiters in use, so the snapshot
+// must not be rejected afterward.
+func (l *rateLimits) attach(ports map[string]*inboundRoute, departures map[string]*departure) {
 	specs := map[ratelimit.ID]traffic.RateLimit{}
-	for _, in := range s.inbounds {
+	for _, in := range ports {
 		for _, limit := range in.traffic.RateLimits {
 			specs[ratelimit.ID{Service: in.destination, Scope: limit.Scope()}] = limit.RateLimit
 		}
@@ -66,12 +67,12 @@ func (l *rateLimits) attach(s *snapshot) {
 	}
 
 	compiled := map[servicePort]*portLimits{}
-	for name, in := range s.inbounds {
+	for name, in := range ports {
 		if len(in.traffic.RateLimits)+len(in.traffic.Rules) == 0 {
 			continue
 		}
 
-		key := servicePort{in.destination, in.Port, s.departures[name]}
+		key := servicePort{in.destination, in.Port, departures[name]}
 		if compiled[key] == nil {
 			compiled[key] = newPortLimits(in, limiters)
 		}

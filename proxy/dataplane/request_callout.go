@@ -35,11 +35,11 @@ type remote struct {
 	logged atomic.Int64 // when, in unix nanoseconds
 }
 
-func (c *routeCompiler) remote(in *inboundRoute, spec traffic.Remote, usual time.Duration) (*remote, error) {
+func (c *compiler) remote(in *inboundRoute, spec traffic.Remote, usual time.Duration) (*remote, error) {
 	r := &remote{Remote: spec, timeout: cmp.Or(spec.Timeout.Std(), usual)}
 	name, inMesh := proxy.RemoteCluster(in.destination, spec)
 	if !inMesh {
-		r.app = c.s.compileApp(c.before, &c.plane.appDialer, proxy.Inbound{Local: spec.Address, Network: in.Network, Protocol: catalog.ProtocolGRPC}, appdial.SeedNames(in.Inbound))
+		r.app = c.compileApp(proxy.Inbound{Local: spec.Address, Network: in.Network, Protocol: catalog.ProtocolGRPC}, appdial.SeedNames(in.Inbound))
 		return r, nil
 	}
 	cl := c.cluster(name)

@@ -116,16 +116,19 @@ func (s *authzStage) ask() callout.Verdict {
 // known returns the authorizer of a newer plan if z is so new that its instances are still on their way.
 func (z *authorizer) known(r *request, deadline time.Time) *authorizer {
 	for z.unknown() {
-		select {
-		case <-z.replaced:
-		case <-time.After(time.Until(earlier(deadline, z.since.Add(newAuthorizerGrace)))):
-			return z
-		}
-		next := r.plane.plan.current().inbounds[r.conn.name].authorizer()
+		s := r.plane.plan.current()
+		next := s.inbounds[r.conn.name].authorizer()
 		if next == nil {
 			break
 		}
-		z = next
+		if z = next; !z.unknown() {
+			break
+		}
+		select {
+		case <-s.replaced:
+		case <-time.After(time.Until(earlier(deadline, z.since.Add(newAuthorizerGrace)))):
+			return z
+		}
 	}
 	return z
 }

@@ -53,7 +53,6 @@ type Metrics struct {
 	revision        prometheus.Gauge
 	applied         prometheus.Gauge
 	expiry          *prometheus.GaugeVec
-	leaves          map[spiffe.ID]*ca.Leaf // those in expiry
 
 	Ejections     *prometheus.CounterVec
 	Panics        *prometheus.CounterVec
@@ -145,28 +144,18 @@ func New(r prometheus.Registerer, planAge func() float64) *Metrics {
 	return m
 }
 
-// PlanAdvanced records a plan that has the same trust domain and certificates as the previous one.
-func (m *Metrics) PlanAdvanced(revision uint64, now time.Time) {
-	m.revision.Set(float64(revision))
-	m.applied.Set(float64(now.UnixMilli()) / 1000)
-}
-
 // PlanApplied updates the metrics for a newly active plan.
-// It keeps leaves, which must not be modified, and must not be called concurrently.
+// leaves has the certificates that have changed, with nil for a removed one.
 func (m *Metrics) PlanApplied(trustDomain string, revision uint64, now time.Time, leaves map[spiffe.ID]*ca.Leaf) {
 	m.trustDomain.Store(trustDomain)
-	m.PlanAdvanced(revision, now)
-	for id := range m.leaves {
-		if leaves[id] == nil {
-			m.expiry.DeleteLabelValues(id.String())
-		}
-	}
+	m.revision.Set(float64(revision))
+	m.applied.Set(float64(now.UnixMilli()) / 1000)
 
 	for id, leaf := range leaves {
-		if m.leaves[id] != leaf {
+		if leaf == nil {
+			m.expiry.DeleteLabelValues(id.String())
+		} else {
 			m.expiry.WithLabelValues(id.String()).Set(float64(leaf.NotAfter().Unix()))
 		}
 	}
-
-	m.leaves = leaves
 }

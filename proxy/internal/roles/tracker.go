@@ -92,7 +92,8 @@ func (t *Tracker) Update(plan proxy.Config, leaves []*ca.Leaf) {
 
 	groups := map[groupKey]*group{}
 
-	for _, cluster := range plan.Clusters {
+	for i := range plan.Clusters {
+		cluster := &plan.Clusters[i]
 		if cluster.Roles == nil || cluster.Denied != "" {
 			continue
 		}
