@@ -1,25 +1,25 @@
 package source
 
 import (
-	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/listdiff"
 )
 
-// claims are the names and ports in use during one merge. They keep their memory and the definitions' claims for the next merge, which
-// then allocates nothing for an unchanged service. The zero value is ready for reset.
+// claims are the names and ports in use during one merge. They keep their memory for the next merge, which then allocates nothing for an
+// unchanged service. The zero value is ready for reset.
 type claims struct {
 	// resources is keyed by network and claimed resource.
 	resources map[[2]string]*resource
-	// instances is keyed by Key.
-	instances map[string]*instanceClaims
-	merge     uint64
+	// merge counts the merges, and since is the first one that used resources.
+	merge, since uint64
 }
 
 // resource is a name or a port. Its holders are valid only during the merge that set them.
 type resource struct {
 	merge   uint64
 	holders []claim
+	// transient are the holders that aren't lasting. Hundreds of files may share a port, and they conflict only with these.
+	transient []claim
 }
 
 type claim struct {
@@ -30,10 +30,10 @@ type claim struct {
 	open    bool // open to all processes on the host
 }
 
-// instanceClaims are the claims of a definition in a network.
+// instanceClaims caches the claims of an instance, whose network never changes. The zero value is empty.
 type instanceClaims struct {
-	definition catalog.Definition
-	network    netns.Namespace
+	merge      uint64 // when they were derived
+	definition *catalog.Definition
 	claims     []catalog.Claim
 	resources  []*resource // parallel to claims
 }
@@ -42,11 +42,11 @@ type instanceClaims struct {
 func (all *claims) reset(host []catalog.Claim, services int) {
 	const resourcesPerService = 64 // far more than is usual, so that only leftovers exceed it
 
-	if all.instances == nil || len(all.instances) > 2*services || len(all.resources) > resourcesPerService*services+len(host) {
-		all.resources, all.instances = map[[2]string]*resource{}, map[string]*instanceClaims{}
-	}
-
 	all.merge++
+
+	if all.resources == nil || len(all.resources) > resourcesPerService*services+len(host) {
+		all.resources, all.since = map[[2]string]*resource{}, all.merge
+	}
 
 	for i := range host {
 		all.hold(all.resource("", host[i].At()), claim{Claim: &host[i], lasting: true})
@@ -62,28 +62,37 @@ func (all *claims) resource(network, at string) *resource {
 	return all.resources[key]
 }
 
-func (all *claims) holders(r *resource) []claim {
-	if r.merge != all.merge {
-		return r.holders[:0]
+// rivals returns the holders of a resource that a service can conflict with. A source resolves the conflicts between its lasting
+// services, because it knows their earlier versions.
+func (all *claims) rivals(r *resource, s *Service) []claim {
+	switch {
+	case r.merge != all.merge:
+		return nil
+	case s.Lasting:
+		return r.transient
+	default:
+		return r.holders
 	}
-
-	return r.holders
 }
 
 func (all *claims) hold(r *resource, c claim) {
-	r.holders, r.merge = append(all.holders(r), c), all.merge
-}
-
-func (all *claims) of(s *Service) *instanceClaims {
-	own := all.instances[Key(s.Definition)]
-	if own != nil && own.network == s.Network && listdiff.Equal(&own.definition, &s.Definition) {
-		own.definition = s.Definition // a source may have made a new copy, which is faster to compare with next time
-
-		return own
+	if r.merge != all.merge {
+		r.merge, r.holders, r.transient = all.merge, r.holders[:0], r.transient[:0]
 	}
 
-	own = &instanceClaims{definition: s.Definition, network: s.Network, claims: s.Definition.Claims()}
-	all.instances[Key(s.Definition)] = own
+	r.holders = append(r.holders, c)
+	if !c.lasting {
+		r.transient = append(r.transient, c)
+	}
+}
+
+// update makes own the claims of s.
+func (all *claims) update(own *instanceClaims, s *Service) {
+	if own.merge >= all.since && (own.definition == &s.Definition || listdiff.Equal(own.definition, &s.Definition)) {
+		return
+	}
+
+	*own = instanceClaims{merge: all.merge, definition: &s.Definition, claims: s.Definition.Claims()}
 
 	for _, c := range own.claims {
 		network := s.Network.Name()
@@ -93,20 +102,17 @@ func (all *claims) of(s *Service) *instanceClaims {
 
 		own.resources = append(own.resources, all.resource(network, c.At()))
 	}
-
-	return own
 }
 
-// add records all of a service's claims. On a conflict, it records none and returns the reason.
-func (all *claims) add(s *Service) (problem string) {
-	own, open := all.of(s), s.Workload == nil && s.Definition.Workload == catalog.Workload{}
+// add records all of a service's claims. On a conflict, it records none and returns the reason. own is the service's cache.
+func (all *claims) add(s *Service, own *instanceClaims) (problem string) {
+	all.update(own, s)
+
+	open := s.Workload == nil && s.Definition.Workload == catalog.Workload{}
 
 	for i, r := range own.resources {
 		c := &own.claims[i]
-		for _, other := range all.holders(r) {
-			if s.Lasting && other.lasting {
-				continue // already resolved by their source, which knows their earlier versions
-			}
+		for _, other := range all.rivals(r, s) {
 			if clash := c.Clash(*other.Claim, other.origin); clash != nil {
 				return clash.Problem
 			}

@@ -13,8 +13,8 @@ func RunsCommands(d catalog.Definition) bool {
 
 // forbiddenCommand returns why a service may not have its command checks, or "". Labels and APIs have no way to
 // express one, so this guards against a bug in a source and against commands in a source's saved state.
-func (s Service) forbiddenCommand() string {
-	if s.Lasting || !RunsCommands(s.Definition) {
+func (c *candidate) forbiddenCommand() string {
+	if c.Lasting || !RunsCommands(c.Definition) {
 		return ""
 	}
 	return "command checks are allowed only in service files that are owned by root"

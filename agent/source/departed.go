@@ -1,6 +1,8 @@
 package source
 
 import (
+	"cmp"
+	"slices"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -17,25 +19,28 @@ type Departed struct {
 	Until   time.Time    `json:"until"`
 }
 
-// departed returns the services that have left this host, oldest first, after an update from the previous snapshot to definitions.
-func departed(before *Snapshot, definitions []catalog.Definition, now time.Time) (all []Departed) {
-	skip := make(map[catalog.Name]bool, len(definitions))
-	for i := range definitions {
-		if d := &definitions[i]; HasPorts(d) {
-			skip[d.Ref()] = true
+// departed returns the services that have left this host, oldest first, after an update from one snapshot's Services to the next's.
+func departed(before, next *Snapshot, now time.Time) (all []Departed) {
+	all = slices.Clone(before.Departed)
+	serves := func(s Service) bool { return HasPorts(&s.Definition) }
+
+	for old, s := range Diff(before.Services, next.Services) {
+		service := cmp.Or(s, old).Definition.Ref()
+		same := func(d Departed) bool { return d.Service == service }
+
+		switch {
+		case s != nil && serves(*s):
+			all = slices.DeleteFunc(all, same)
+		case old != nil && serves(*old) && !slices.ContainsFunc(next.Instances(service.String()), serves) && !slices.ContainsFunc(all, same):
+			all = append(all, Departed{Service: service, Until: now.Add(proxy.LingerTime).Round(0)})
 		}
 	}
-	for _, d := range before.Departed {
-		if !skip[d.Service] && now.Before(d.Until) {
-			all = append(all, d)
-		}
+
+	all = slices.DeleteFunc(all, func(d Departed) bool { return !now.Before(d.Until) })
+	if len(all) == 0 {
+		return nil
 	}
-	for i := range before.Definitions {
-		if d := &before.Definitions[i]; !skip[d.Ref()] && HasPorts(d) {
-			skip[d.Ref()] = true
-			all = append(all, Departed{Service: d.Ref(), Until: now.Add(proxy.LingerTime).Round(0)})
-		}
-	}
+
 	return all[max(len(all)-maxDeparted, 0):]
 }
 

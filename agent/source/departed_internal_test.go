@@ -10,12 +10,23 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
+func snapshotOf(definitions []catalog.Definition) *Snapshot {
+	var services []Service
+	for _, d := range definitions {
+		services = append(services, Service{Definition: d})
+	}
+
+	return new(Snapshot).With(services)
+}
+
 func TestDeparted(t *testing.T) {
 	now, s := time.Now(), &Snapshot{}
 	step := func(after time.Duration, definitions []catalog.Definition, want ...string) {
 		t.Helper()
 		now = now.Add(after)
-		s = &Snapshot{Definitions: definitions, Departed: departed(s, definitions, now)}
+		next := snapshotOf(definitions)
+		next.Departed = departed(s, next, now)
+		s = next
 		var got []string
 		for _, name := range s.DepartedServices() {
 			got = append(got, name.Name)
@@ -33,10 +44,11 @@ func TestDeparted(t *testing.T) {
 	step(proxy.LingerTime-time.Second, nil, "api")
 	step(time.Second, nil)
 
+	var jobs []catalog.Definition
 	for i := range maxDeparted + 1 {
-		s.Definitions = append(s.Definitions, catalog.Definition{Name: "job-" + strconv.Itoa(i), Port: 1})
+		jobs = append(jobs, catalog.Definition{Name: "job-" + strconv.Itoa(i), Port: 1})
 	}
-	if all := departed(s, nil, now); len(all) != maxDeparted || all[0].Service.Name != "job-1" {
+	if all := departed(snapshotOf(jobs), &Snapshot{}, now); len(all) != maxDeparted || all[0].Service.Name != "job-1" {
 		t.Errorf("got %d departed services, starting with %s", len(all), all[0].Service)
 	}
 }

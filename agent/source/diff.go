@@ -17,10 +17,13 @@ func Diff(before, after []Service) iter.Seq2[*Service, *Service] {
 }
 
 // CompareKeys orders services by Key.
-func CompareKeys(a, b *Service) int {
+func CompareKeys(a, b *Service) int { return CompareDefinitions(&a.Definition, &b.Definition) }
+
+// CompareDefinitions orders definitions by Key.
+func CompareDefinitions(a, b *catalog.Definition) int {
 	var first, second [keyBuffer]byte
 
-	return bytes.Compare(appendKey(first[:0], &a.Definition), appendKey(second[:0], &b.Definition))
+	return bytes.Compare(appendKey(first[:0], a), appendKey(second[:0], b))
 }
 
 // keyBuffer is enough for most keys, which then need no allocation.

@@ -79,25 +79,23 @@ func (s Service) Foreign() bool { return s.Tenancy.Foreign(s.Definition.Ref()) }
 func (s *Set) Refresh() { s.refresh.Announce() }
 
 // excluded returns a function that reports whether the servers currently exclude an instance from the mesh.
-func (s *Set) excluded() func(*Service) bool {
+func (s *Set) excluded() func(*candidate) bool {
 	var owners map[string]string
 	if s.cfg.Exclusions != nil {
 		owners = s.cfg.Exclusions()
 	}
 
-	return func(one *Service) bool {
-		if len(owners) == 0 {
-			return false
-		}
+	return func(c *candidate) bool {
+		_, listed := owners[c.version.key]
 
-		_, listed := owners[Key(one.Definition)]
-
-		return listed && one.Foreign()
+		return listed && c.Foreign()
 	}
 }
 
-// yieldsTo reports whether s is a foreign instance of a service that one of the files defines. It must not keep the file's instance out
+// yieldsTo reports whether c is a foreign instance of a service that one of the files defines. It must not keep the file's instance out
 // by holding its ID or its port, because the servers would then never learn of the file.
-func (s Service) yieldsTo(files []*Service) bool {
-	return s.Foreign() && slices.ContainsFunc(files, func(file *Service) bool { return file.Definition.Ref() == s.Definition.Ref() })
+func (c *candidate) yieldsTo(files []*Service) bool {
+	service := c.Definition.Ref()
+
+	return c.Tenancy.Foreign(service) && slices.ContainsFunc(files, func(file *Service) bool { return file.Definition.Ref() == service })
 }

@@ -73,16 +73,21 @@ func (m *maintenanceSet) change(key string, next func(current maintenance, known
 	})
 }
 
-// readFile records the maintenance that a file's metadata starts or ends, and removes those keys, which go out of date.
-func (m *maintenanceSet) readFile(file *Service) {
-	d := &file.Definition
+// setsMaintenance reports whether a service comes from a file whose metadata starts or ends a maintenance.
+func setsMaintenance(s *Service) bool {
+	return s.Lasting && (s.Definition.Meta[consul.MetaMaintenance] != "" || s.Definition.Meta[consul.MetaNodeMaintenance] != "")
+}
 
-	reason, nodeReason := d.Meta[consul.MetaMaintenance], d.Meta[consul.MetaNodeMaintenance]
-	if !file.Lasting || reason == "" && nodeReason == "" {
+// readFile records the maintenance that a file's metadata starts or ends, and removes those keys, which go out of date.
+func (m *maintenanceSet) readFile(file *candidate) {
+	if !file.version.setsMaintenance {
 		return
 	}
 
-	m.change(Key(*d), func(current maintenance, known bool) maintenance {
+	d := &file.edit().Definition
+	reason, nodeReason := d.Meta[consul.MetaMaintenance], d.Meta[consul.MetaNodeMaintenance]
+
+	m.change(file.version.key, func(current maintenance, known bool) maintenance {
 		switch {
 		case reason == consul.MaintenanceEnded && (current.Imported || !known):
 			return maintenance{Imported: true}
@@ -101,14 +106,15 @@ func (m *maintenanceSet) readFile(file *Service) {
 }
 
 // apply drains a service if it is in maintenance. A file's maintenance also applies to the registration that replaced it.
-func (m *maintenanceSet) apply(s *Service) {
-	if !s.Lasting && s.Registration == nil {
-		m.applyToWorkload(s)
+func (m *maintenanceSet) apply(c *candidate) {
+	if !c.Lasting && c.Registration == nil {
+		m.applyToWorkload(c)
 		return
 	}
 
-	current, _ := m.get(Key(s.Definition))
+	current, _ := m.get(c.version.key)
 	if reason := cmp.Or(current.Reason, current.NodeReason); reason != "" {
+		s := c.edit()
 		s.Drain, s.Maintenance = true, reason
 		s.OnlyNodeMaintenance = current.Reason == ""
 	}

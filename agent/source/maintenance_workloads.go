@@ -24,13 +24,10 @@ func (m workloadMaintenance) expired() bool {
 }
 
 // applyToWorkload drains an instance if it is in maintenance.
-func (m *maintenanceSet) applyToWorkload(s *Service) {
+func (m *maintenanceSet) applyToWorkload(c *candidate) {
 	m.workloads.view(func(all map[string]workloadMaintenance) {
-		if len(all) == 0 {
-			return
-		}
-
-		if current, ok := all[Key(s.Definition)]; ok && !current.expired() {
+		if current, ok := all[c.version.key]; ok && !current.expired() {
+			s := c.edit()
 			s.Drain, s.Maintenance = true, current.Reason
 		}
 	})

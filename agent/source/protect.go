@@ -67,7 +67,8 @@ func (n *neighbors) add(s *Service) {
 
 // protectionConflict returns why a workload in the host's network conflicts with other services, or "". Its author may
 // have no privileges on the host, so it must neither expose nor block other services' ports.
-func (s Service) protectionConflict(others ...*neighbors) string {
+func (c *candidate) protectionConflict(others ...*neighbors) string {
+	s := c.Service
 	if s.Lasting || s.Network.Name() != "" {
 		return ""
 	}
@@ -82,8 +83,8 @@ func (s Service) protectionConflict(others ...*neighbors) string {
 			case s.Workload != nil && reflect.DeepEqual(s.Workload, o.Workload): // two services of one task
 			case s.LeadsTo(*o) != 0 || s.sendsRequestsTo(*o):
 				return fmt.Sprintf("it uses a port that is protected by service %s (%s): choose another port", o.Definition.Ref().Short(), o.Origin)
-			case o.LeadsTo(s) != 0:
-				return fmt.Sprintf("it would protect port %d, which belongs to service %s (%s): choose another port", o.LeadsTo(s), o.Definition.Ref().Short(), o.Origin)
+			case o.LeadsTo(*s) != 0:
+				return fmt.Sprintf("it would protect port %d, which belongs to service %s (%s): choose another port", o.LeadsTo(*s), o.Definition.Ref().Short(), o.Origin)
 			}
 		}
 	}

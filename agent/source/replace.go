@@ -38,10 +38,10 @@ func (s Service) Replaces(file Service) bool {
 	return s.Registration != nil && !s.Foreign() && file.replaceable() && Key(s.Definition) == Key(file.Definition)
 }
 
-// locksOutRegistration reports whether s comes from an imported file that has a workload block. The file then wins over a
+// locksOutRegistration reports whether c comes from an imported file that has a workload block. The file then wins over a
 // registration of the same instance, even if that came first.
-func (s Service) locksOutRegistration() bool {
-	return s.Definition.Workload != catalog.Workload{} && s.marked()
+func (c *candidate) locksOutRegistration() bool {
+	return c.version.marked && c.Definition.Workload != catalog.Workload{}
 }
 
 // inherit returns a registration with the sidecar settings of the file that it replaces. In Consul, a sidecar can be
@@ -100,17 +100,6 @@ func (s Service) upstreamsOnly() Service {
 	return s
 }
 
-// A candidate is a service that competes for a place in the next snapshot.
-type candidate struct {
-	Service
-
-	source int // index into Config.Sources
-	// replaces is the origin of the file that the service replaces, if any.
-	replaces string
-	// fallback, if not nil, is tried if the service is rejected.
-	fallback *candidate
-}
-
 // invalidInheritance returns why a registration can't be combined with its file's settings, or "".
 func (c *candidate) invalidInheritance() string {
 	if c.replaces == "" {
@@ -130,24 +119,29 @@ func (c *candidate) invalidInheritance() string {
 // resolveReplacements pairs registrations with the files that they replace, and reduces retired services to their
 // upstreams. It also returns the replaceable services.
 func resolveReplacements(all []*candidate, retired *retiredSet) (resolved []*candidate, files []catalog.Definition) {
+	if !slices.ContainsFunc(all, func(c *candidate) bool { return c.version.marked }) {
+		return all, nil
+	}
+
 	registered := map[string]*candidate{}
 
 	for _, c := range all {
 		if c.Registration != nil {
-			registered[Key(c.Definition)] = c
+			registered[c.version.key] = c
 		}
 	}
 
 	for _, c := range all {
-		if c.replaceable() {
+		replaceable := c.version.marked && c.replaceable()
+		if replaceable {
 			retired.addIfDeregistered(c.Definition)
 		}
 
-		if c.marked() && retired.has(Key(c.Definition)) {
-			c.Definition.Tags = nil // they stay out of date, even if an edit has put the file back in control
+		if c.version.marked && retired.has(c.version.key) {
+			c.edit().Definition.Tags = nil // they stay out of date, even if an edit has put the file back in control
 		}
 
-		if !c.replaceable() {
+		if !replaceable {
 			resolved = append(resolved, c)
 			continue
 		}
@@ -155,13 +149,13 @@ func resolveReplacements(all []*candidate, retired *retiredSet) (resolved []*can
 		files = append(files, c.Definition)
 		remainder := remainderOf(c, retired)
 
-		if successor := registered[Key(c.Definition)]; successor != nil && successor.Replaces(c.Service) {
+		if successor := registered[c.version.key]; successor != nil && successor.Replaces(*c.Service) {
 			successor.replaces = c.Origin
 			successor.fallback = remainder
 
 			// An error in the file must not take the registration down.
 			asRegistered := *successor
-			successor.Service = successor.inherit(c.Definition)
+			successor.Service = new(successor.inherit(c.Definition))
 			successor.fallback = &asRegistered
 		} else if remainder != nil {
 			resolved = append(resolved, remainder)
@@ -174,10 +168,10 @@ func resolveReplacements(all []*candidate, retired *retiredSet) (resolved []*can
 // remainderOf returns the part of a replaceable service that applies without a registration, or nil.
 func remainderOf(file *candidate, retired *retiredSet) *candidate {
 	switch {
-	case !retired.has(Key(file.Definition)):
+	case !retired.has(file.version.key):
 		return file
 	case len(file.Definition.Upstreams) > 0:
-		return &candidate{Service: file.upstreamsOnly(), source: file.source}
+		return &candidate{Service: new(file.upstreamsOnly()), version: file.version, source: file.source}
 	default:
 		return nil
 	}

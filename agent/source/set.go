@@ -115,8 +115,12 @@ type Set struct {
 	snapshot    atomic.Pointer[Snapshot]
 	retired     *retiredSet
 	maintenance *maintenanceSet
-	earlier     kept                 // saved by the previous process
-	leaving     map[string]time.Time // when each lingering instance expires; used only by merge
+	earlier     kept // saved by the previous process
+
+	// Only merge uses the remaining fields.
+	leaving  map[string]time.Time // when each lingering instance expires
+	held     map[string]string    // the origin of each instance in the snapshot
+	versions []versions           // parallel to Config.Sources
 	// candidates and claims are memory that merge reuses.
 	candidates []candidate
 	claims     claims
@@ -135,7 +139,10 @@ type kept struct {
 
 // NewSet returns a Set without services.
 func NewSet(cfg Config) *Set {
-	s := &Set{cfg: cfg, retired: newRetiredSet(cfg), maintenance: newMaintenanceSet(cfg)}
+	s := &Set{
+		cfg: cfg, retired: newRetiredSet(cfg), maintenance: newMaintenanceSet(cfg),
+		held: map[string]string{}, versions: make([]versions, len(cfg.Sources)),
+	}
 	s.snapshot.Store(&Snapshot{})
 	return s
 }
@@ -189,7 +196,7 @@ func (s *Set) Run(ctx context.Context) error {
 	}
 	g.Go(func() error {
 		return changes.Follow(func(context.Context) {
-			if s.merge(s.origins()); len(s.leaving) > 0 {
+			if s.merge(s.held); len(s.leaving) > 0 {
 				timer.Reset(linger / 4)
 			} else if gone := s.Snapshot().Departed; len(gone) > 0 {
 				timer.Reset(max(time.Until(gone[0].Until), linger))
@@ -241,28 +248,29 @@ func (s *Set) merge(origins map[string]string) {
 		}
 
 		if c.replaces != "" {
-			s.retired.add(Key(c.Definition))
+			s.retired.add(c.version.key)
 		}
 
-		s.maintenance.apply(&c.Service)
+		s.maintenance.apply(c)
 
-		if excluded(&c.Service) {
-			next.Excluded = append(next.Excluded, c.Service)
+		if excluded(c) {
+			next.Excluded = append(next.Excluded, *c.Service)
 			continue
 		}
 
 		if len(c.Checks) > 0 {
-			was, _ := before.Service(Key(c.Definition))
-			c.Checks = withSince(c.Checks, was.Checks)
+			was, _ := before.Service(c.version.key)
+			checks := withSince(c.Checks, was.Checks)
+			c.edit().Checks = checks
 		}
 
-		admitted.active.add(&c.Service)
+		admitted.active.add(c.Service)
 	}
 
 	slices.SortFunc(next.Excluded, func(a, b Service) int { return CompareKeys(&a, &b) })
 	next.setServices(append(admitted.active.all, s.lingering(before, admitted.taken)...), before)
 	s.maintenance.trackWorkloads(next)
-	next.Departed = departed(before, next.Definitions, time.Now())
+	next.Departed = departed(before, next, time.Now())
 
 	// This comes first, so that the record is on disk when the registration call returns. The next merge retries it.
 	if err := errors.Join(s.retired.keys.save(), s.maintenance.save()); err != nil {
@@ -273,7 +281,25 @@ func (s *Set) merge(origins map[string]string) {
 	if !listdiff.Identical(before.Services, next.Services) || !reflect.DeepEqual(before, next) {
 		s.snapshot.Store(next)
 		s.changed.Announce()
-		s.log(before, next)
+		s.logSources(before, next)
+		s.noteInstances(before, next)
+	}
+}
+
+// noteInstances logs the instances that have changed, and records their origins.
+func (s *Set) noteInstances(before, next *Snapshot) {
+	for was, one := range Diff(before.Services, next.Services) {
+		if one == nil {
+			delete(s.held, Key(was.Definition))
+			continue
+		}
+
+		key := Key(one.Definition)
+		s.held[key] = one.Origin
+
+		if !one.Lasting && (was == nil || was.Drain != one.Drain) {
+			s.cfg.Log.Info("instance changed", slog.String("instance", key), slog.String("origin", one.Origin), slog.Bool("drains", one.Drain))
+		}
 	}
 }
 
@@ -293,37 +319,45 @@ func (s *Set) collect(next *Snapshot) []*candidate {
 			Name: one.Name(), Error: state.Error, Rejection: state.Rejection, Problems: slices.Clone(state.Problems),
 		})
 
-		for _, service := range state.Services {
-			s.maintenance.readFile(&service)
-			s.candidates = append(s.candidates, candidate{Service: site.Resolve(service), source: i})
+		s.versions[i].update(state.Services)
+
+		for _, v := range s.versions[i].all {
+			s.candidates = append(s.candidates, candidate{Service: &v.service, version: v, source: i})
 		}
 	}
 
 	all := make([]*candidate, len(s.candidates))
 	for i := range all {
-		all[i] = &s.candidates[i]
+		c := &s.candidates[i]
+		s.maintenance.readFile(c)
+
+		if len(c.Datacenters) > 0 {
+			c.Service = new(site.Resolve(*c.Service))
+		}
+
+		all[i] = c
 	}
 
 	return all
 }
 
 // byPriority returns the candidates in the order in which they are admitted, and the ones from files.
-func byPriority(all []*candidate, origins map[string]string, excluded func(*Service) bool) (ordered []*candidate, files neighbors) {
+func byPriority(all []*candidate, origins map[string]string, excluded func(*candidate) bool) (ordered []*candidate, files neighbors) {
 	var held, replacing, others, yielding []*candidate
 
 	locked := map[string]bool{}
 
 	for _, c := range all {
 		if c.Lasting {
-			files.add(&c.Service)
+			files.add(c.Service)
 		}
 
 		if c.locksOutRegistration() {
-			locked[Key(c.Definition)] = true
+			locked[c.version.key] = true
 		}
 
-		switch key := Key(c.Definition); {
-		case excluded(&c.Service) || c.yieldsTo(files.all) || c.Registration != nil && locked[key]:
+		switch key := c.version.key; {
+		case excluded(c) || c.yieldsTo(files.all) || c.Registration != nil && locked[key]:
 			yielding = append(yielding, c)
 		case c.replaces != "": // what it inherits may be new, and must not displace an active service
 			replacing = append(replacing, c)
@@ -352,7 +386,7 @@ func (a *admission) admit(c *candidate) *candidate {
 			c.unsupported(), c.forbiddenCommand(), c.invalidInheritance(), c.protectionConflict(&a.files, &a.active),
 		)
 		if problem == "" {
-			problem = a.taken.add(&c.Service)
+			problem = a.taken.add(c.Service, &c.version.claims)
 		}
 		if problem == "" {
 			status.Instances++
@@ -386,7 +420,7 @@ func (s *Set) lingering(before *Snapshot, taken *claims) (all []*Service) {
 		}
 
 		key := Key(one.Definition)
-		if until := cmp.Or(s.leaving[key], now.Add(linger)); now.Before(until) && taken.add(one) == "" {
+		if until := cmp.Or(s.leaving[key], now.Add(linger)); now.Before(until) && taken.add(one, &instanceClaims{}) == "" {
 			draining := *one
 			draining.Drain, leaving[key] = true, until
 			all = append(all, &draining)
@@ -398,7 +432,7 @@ func (s *Set) lingering(before *Snapshot, taken *claims) (all []*Service) {
 	return all
 }
 
-func (s *Set) log(before, next *Snapshot) {
+func (s *Set) logSources(before, next *Snapshot) {
 	for i, now := range next.Sources {
 		var was Status
 		if i < len(before.Sources) {
@@ -414,11 +448,6 @@ func (s *Set) log(before, next *Snapshot) {
 			if !slices.Contains(was.Problems, problem) {
 				log.Error("cannot add a workload to the mesh", slog.String("problem", problem))
 			}
-		}
-	}
-	for was, one := range Diff(before.Services, next.Services) {
-		if one != nil && !one.Lasting && (was == nil || was.Drain != one.Drain) {
-			s.cfg.Log.Info("instance changed", slog.String("instance", Key(one.Definition)), slog.String("origin", one.Origin), slog.Bool("drains", one.Drain))
 		}
 	}
 }

@@ -9,11 +9,11 @@ import (
 
 // unsupported returns why a service can't run on this operating system, or "". Ignoring an unsupported
 // field could admit more processes than it specifies.
-func (s Service) unsupported() string {
+func (c *candidate) unsupported() string {
 	if system.Linux {
 		return ""
 	}
-	d := s.Definition
+	d := c.Definition
 	udp := d.Protocol == catalog.ProtocolUDP ||
 		slices.ContainsFunc(d.Ports, func(p catalog.DefinitionPort) bool { return p.Protocol == catalog.ProtocolUDP }) ||
 		slices.ContainsFunc(d.Upstreams, func(u catalog.Upstream) bool { return u.Protocol == catalog.ProtocolUDP })
@@ -21,7 +21,7 @@ func (s Service) unsupported() string {
 		what string
 		set  bool
 	}{
-		{"workload", d.Workload != catalog.Workload{} || s.Workload != nil},
+		{"workload", d.Workload != catalog.Workload{} || c.Workload != nil},
 		{"protect", d.Protect},
 		{"adoptable", d.Adoptable},
 		{"preserve_caller_address", d.PreservesCallerAddress()},
