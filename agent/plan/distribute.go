@@ -5,6 +5,7 @@ import (
 	"maps"
 	"reflect"
 	"slices"
+	"strings"
 
 	"github.com/meshd/meshd/agent/ondemand"
 	"github.com/meshd/meshd/agent/source"
@@ -26,107 +27,166 @@ func (o *ownInputs) equal(other *ownInputs) bool {
 		listdiff.EqualLists(o.uses, other.uses) && listdiff.EqualLists(o.captured, other.captured)
 }
 
-// reset empties the lists, and keeps their memory.
-func (o *ownInputs) reset() {
-	o.definitions, o.places, o.uses, o.captured = o.definitions[:0], o.places[:0], o.uses[:0], o.captured[:0]
-}
-
-// addressClaim is an address that a listener needs, as a key of builder.bound.
-type addressClaim struct {
-	address string
-	section *section
-	// service and listener are empty for a captured listener, which yields to any upstream.
-	service  catalog.Name
-	listener string
-}
-
-// distribute gives each section its share of new untracked inputs, and marks those as stale whose share has changed.
+// distribute gives the sections their share of new untracked inputs, and marks those as stale whose share has changed.
 func (inc *Incremental) distribute(local Inputs) {
-	common := commonInputs(local)
-	commonChanged := !reflect.DeepEqual(common, commonInputs(inc.local))
+	before, common := inc.local, commonInputs(local)
+	commonChanged := !reflect.DeepEqual(common, commonInputs(before))
 
-	inc.local, inc.host.stale = local, true
-	inc.collect(local)
+	inc.local = local
+	inc.host.stale = inc.host.stale || !reflect.DeepEqual(hostInputs(local), hostInputs(before))
 
-	inc.order = slices.DeleteFunc(inc.order, func(s *section) bool {
-		defer s.pending.reset()
+	touched := touchedServices(before, local)
+	if commonChanged {
+		maps.Copy(touched, touchedServices(Inputs{}, local))
+	}
 
-		if len(s.pending.definitions)+len(s.pending.captured) == 0 {
-			inc.replace(&s.config, &proxy.Config{})
-			s.graph.sweep() // this round has used nothing
-			delete(inc.services, s.name)
+	inc.updateGateways(touched)
 
-			return true
+	shares, contenders := inc.collect(touched), map[*section]bool{}
+
+	for name := range touched {
+		own := shares[name]
+		if own == nil || len(own.definitions)+len(own.captured) == 0 {
+			inc.removeSection(name, contenders)
+			continue
 		}
 
-		if commonChanged || !s.pending.equal(&s.own) {
-			s.own, s.pending = s.pending, s.own
+		if s := inc.sectionOf(name); commonChanged || !own.equal(&s.own) {
+			inc.addresses.release(s, contenders)
+			s.own = *own
 			s.setInputs(common)
+			inc.addresses.claim(s, contenders)
 		}
+	}
 
-		return false
-	})
-
-	inc.assignAddresses()
+	for s := range contenders {
+		if taken := inc.addresses.takenFrom(s); !maps.Equal(taken, s.taken) {
+			s.taken, s.stale = taken, true
+		}
+	}
 }
 
-// collect sorts the inputs into the pending inputs of the sections, which it creates as needed.
-func (inc *Incremental) collect(local Inputs) {
-	gateways := gatewayServices(local)
+// touchedServices returns the services whose ownInputs may differ between two inputs.
+func touchedServices(before, after Inputs) map[catalog.Name]bool {
+	touched := map[catalog.Name]bool{}
 
-	sectionOf := func(service catalog.Name) *section {
-		if gateways[service] {
+	for old, d := range listdiff.Sorted(before.Definitions, after.Definitions, source.CompareDefinitions) {
+		touched[cmp.Or(d, old).Ref()] = true
+	}
+
+	for old, c := range listdiff.Sorted(before.Captured, after.Captured, func(a, b *Captured) int { return a.Source.Compare(b.Source) }) {
+		touched[cmp.Or(c, old).Source] = true
+	}
+
+	for old, u := range listdiff.Sorted(before.Uses, after.Uses, func(a, b *ondemand.Use) int { return a.Source.Compare(b.Source) }) {
+		if caller := cmp.Or(u, old).Source; !caller.IsZero() { // a lookup has no source
+			touched[caller] = true
+		}
+	}
+
+	for _, places := range []map[string]Place{before.Places, after.Places} {
+		for key := range places {
+			if before.Places[key] != after.Places[key] {
+				namespace, rest, _ := strings.Cut(key, "/")
+				name, _, _ := strings.Cut(rest, "/")
+				touched[catalog.Name{Namespace: namespace, Name: name}] = true
+			}
+		}
+	}
+
+	return touched
+}
+
+// updateGateways finds out which of the touched services have an instance that runs an ingress or mesh gateway. If that concerns the
+// gateways' section, it adds the section and all its services to touched.
+func (inc *Incremental) updateGateways(touched map[catalog.Name]bool) {
+	concerned := touched[catalog.Name{}]
+
+	for service := range touched {
+		concerned = concerned || inc.gateways[service]
+		delete(inc.gateways, service)
+	}
+
+	for i := range inc.local.Definitions {
+		d := &inc.local.Definitions[i]
+		if touched[d.Ref()] && (d.Gateway != nil || d.MeshGateway != nil || inc.local.Places[source.Key(*d)].Ingress != nil) {
+			inc.gateways[d.Ref()], concerned = true, true
+		}
+	}
+
+	if concerned {
+		touched[catalog.Name{}] = true
+		maps.Copy(touched, inc.gateways)
+	}
+}
+
+// collect returns the inputs of some services, by section.
+func (inc *Incremental) collect(services map[catalog.Name]bool) map[catalog.Name]*ownInputs {
+	shares := map[catalog.Name]*ownInputs{}
+
+	shareOf := func(service catalog.Name) *ownInputs {
+		if inc.gateways[service] {
 			service = catalog.Name{}
 		}
 
-		s := inc.services[service]
-		if s == nil {
-			s = &section{name: service, graph: newGraph(inc.shared)}
-			at, _ := slices.BinarySearchFunc(inc.order, service, func(s *section, name catalog.Name) int { return s.name.Compare(name) })
-			inc.services[service], inc.order = s, slices.Insert(inc.order, at, s)
+		if shares[service] == nil {
+			shares[service] = &ownInputs{}
 		}
 
-		return s
+		return shares[service]
 	}
 
-	for i := range local.Definitions {
-		d := &local.Definitions[i]
-		own := &sectionOf(d.Ref()).pending
-		own.definitions, own.places = append(own.definitions, *d), append(own.places, placeOf(local.Places, d))
+	for i := range inc.local.Definitions {
+		if d := &inc.local.Definitions[i]; services[d.Ref()] {
+			own := shareOf(d.Ref())
+			own.definitions, own.places = append(own.definitions, *d), append(own.places, inc.local.Places[source.Key(*d)])
+		}
 	}
 
-	for _, c := range local.Captured {
-		own := &sectionOf(c.Source).pending
-		own.captured = append(own.captured, c)
+	for _, c := range inc.local.Captured {
+		if services[c.Source] {
+			own := shareOf(c.Source)
+			own.captured = append(own.captured, c)
+		}
 	}
 
-	for _, u := range local.Uses {
-		if !u.Source.IsZero() { // a lookup has no source
-			own := &sectionOf(u.Source).pending
+	for _, u := range inc.local.Uses {
+		if !u.Source.IsZero() && services[u.Source] {
+			own := shareOf(u.Source)
 			own.uses = append(own.uses, u)
 		}
 	}
+
+	return shares
 }
 
-func placeOf(places map[string]Place, d *catalog.Definition) Place {
-	if len(places) == 0 {
-		return Place{}
+func compareSectionName(s *section, name catalog.Name) int { return s.name.Compare(name) }
+
+// sectionOf returns a section, which it creates if necessary.
+func (inc *Incremental) sectionOf(name catalog.Name) *section {
+	if inc.services[name] == nil {
+		s := &section{name: name, graph: newGraph(inc.shared)}
+		at, _ := slices.BinarySearchFunc(inc.order, name, compareSectionName)
+		inc.services[name], inc.order = s, slices.Insert(inc.order, at, s)
 	}
 
-	return places[source.Key(*d)]
+	return inc.services[name]
 }
 
-// gatewayServices returns the services with an instance that runs an ingress or mesh gateway.
-func gatewayServices(local Inputs) map[catalog.Name]bool {
-	gateways := map[catalog.Name]bool{}
-
-	for i := range local.Definitions {
-		if d := &local.Definitions[i]; d.Gateway != nil || d.MeshGateway != nil || placeOf(local.Places, d).Ingress != nil {
-			gateways[d.Ref()] = true
-		}
+// removeSection removes a section, if it exists. contenders is as in addresses.release.
+func (inc *Incremental) removeSection(name catalog.Name, contenders map[*section]bool) {
+	at, found := slices.BinarySearchFunc(inc.order, name, compareSectionName)
+	if !found {
+		return
 	}
 
-	return gateways
+	s := inc.order[at]
+	inc.addresses.release(s, contenders)
+	inc.replace(&s.config, &proxy.Config{})
+	s.graph.sweep() // this round has used nothing
+
+	delete(inc.services, name)
+	inc.order, inc.host.stale = slices.Delete(inc.order, at, at+1), true
 }
 
 // setInputs derives the layout's inputs and the claims from s.own.
@@ -154,37 +214,7 @@ func (s *section) setInputs(common Inputs) {
 	for _, c := range s.in.Captured {
 		for _, l := range c.Listeners() {
 			address := l.Address + "@" + l.Network
-			s.claims = append(s.claims, addressClaim{address: address}, addressClaim{address: address + "/udp"})
-		}
-	}
-}
-
-// assignAddresses resolves conflicts between sections. An address belongs to the first service that has an upstream there.
-func (inc *Incremental) assignAddresses() {
-	owners := make(map[string]*addressClaim, len(inc.listeners.list))
-
-	for _, s := range inc.order {
-		for i := range s.claims {
-			claim := &s.claims[i]
-			if owner := owners[claim.address]; claim.listener != "" && (owner == nil || claim.service.Compare(owner.service) < 0) {
-				owners[claim.address] = claim
-			}
-		}
-	}
-
-	taken := map[string]string{}
-
-	for _, s := range inc.order {
-		clear(taken)
-
-		for i := range s.claims {
-			if owner := owners[s.claims[i].address]; owner != nil && owner.section != s {
-				taken[owner.address] = owner.listener
-			}
-		}
-
-		if !maps.Equal(taken, s.taken) {
-			s.taken, s.stale = maps.Clone(taken), true
+			s.claims = append(s.claims, addressClaim{address: address, section: s}, addressClaim{address: address + "/udp", section: s})
 		}
 	}
 }

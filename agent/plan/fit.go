@@ -7,14 +7,25 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/proxy"
 )
 
-// FitPolicies shrinks the policies whose JSON exceeds limit bytes, without allowing more. The proxy would otherwise keep its previous
+// PolicyFitter keeps the policies of successive plans within the proxy's size limit. The zero value is ready to use. It is not safe for
+// concurrent use.
+type PolicyFitter struct {
+	policies []proxy.Policy
+	// sizes has the size of the intentions that each policy was made from, and total is their sum.
+	sizes map[catalog.Name]int
+	total int
+}
+
+// Fit shrinks the policies whose JSON exceeds limit bytes, without allowing more. The proxy would otherwise keep its previous
 // plan, and miss every later deny for any service on the host.
-func FitPolicies(config *proxy.Config, seen *view.Snapshot, limit int) []Problem {
-	if storedSize(config.Policies, seen) < limit/8 {
+func (f *PolicyFitter) Fit(config *proxy.Config, seen *view.Snapshot, limit int) []Problem {
+	if f.storedSize(config.Policies, seen) < limit/8 {
 		return nil // not worth encoding them
 	}
 
@@ -85,14 +96,29 @@ func denyLargest(all []intentions.Intention, excess int) (sources []string, fits
 	return nil, false
 }
 
-func storedSize(policies []proxy.Policy, seen *view.Snapshot) int {
-	size := 0
-	for _, policy := range policies {
-		for _, data := range seen.Unsorted(view.Intentions(policy.Service)) {
-			size += len(data)
+// storedSize returns the size of the intentions that some policies were made from. It measures only the changed ones.
+func (f *PolicyFitter) storedSize(policies []proxy.Policy, seen *view.Snapshot) int {
+	if f.sizes == nil {
+		f.sizes = map[catalog.Name]int{}
+	}
+
+	for old, policy := range listdiff.Sorted(f.policies, policies, func(a, b *proxy.Policy) int { return a.Service.Compare(b.Service) }) {
+		if old != nil {
+			f.total -= f.sizes[old.Service]
+			delete(f.sizes, old.Service)
+		}
+
+		if policy != nil {
+			for _, data := range seen.Unsorted(view.Intentions(policy.Service)) {
+				f.sizes[policy.Service] += len(data)
+				f.total += len(data)
+			}
 		}
 	}
-	return size
+
+	f.policies = policies
+
+	return f.total
 }
 
 func encodedSize(value any) int {

@@ -32,7 +32,12 @@ func TestFitPolicies(t *testing.T) {
 		config, _ := plan.Build(plan.Inputs{
 			TrustDomain: "mesh.example.com", Bundle: bundle(t), MeshListen: ":7443", Definitions: []catalog.Definition{api}, View: seen,
 		})
-		problems := plan.FitPolicies(&config, seen, limit)
+
+		// The service had no intentions in the previous plan.
+		var fitter plan.PolicyFitter
+		fitter.Fit(&proxy.Config{Policies: []proxy.Policy{{Service: api.Ref()}}}, &view.Snapshot{}, limit)
+
+		problems := fitter.Fit(&config, seen, limit)
 		check.NoError(t, config.Validate())
 
 		var actions []string

@@ -24,6 +24,9 @@ type Incremental struct {
 	order    []*section // services, sorted
 	host     *section
 
+	gateways  map[catalog.Name]bool // the services in the gateways' section
+	addresses addresses
+
 	listeners merged[proxy.Listener]
 	inbounds  merged[proxy.Inbound]
 	clusters  merged[proxy.Cluster]
@@ -49,8 +52,11 @@ func (inc *Incremental) Build(in Inputs) (proxy.Config, []Problem) {
 
 	first := inc.shared == nil || !reflect.DeepEqual(settings, inc.shared.settings)
 	if first {
-		*inc = Incremental{shared: newSharedInputs(settings, in), services: map[catalog.Name]*section{}}
-		inc.host = &section{graph: newGraph(inc.shared)}
+		*inc = Incremental{
+			shared:   newSharedInputs(settings, in),
+			services: map[catalog.Name]*section{}, gateways: map[catalog.Name]bool{}, addresses: addresses{},
+		}
+		inc.host = &section{graph: newGraph(inc.shared), stale: true}
 	}
 
 	inc.shared.advance(in)
@@ -80,9 +86,16 @@ func (inc *Incremental) Build(in Inputs) (proxy.Config, []Problem) {
 	return inc.config, inc.problems
 }
 
+// hostInputs returns the untracked inputs that the host's section depends on.
+func hostInputs(local Inputs) Inputs {
+	local.Definitions, local.Places, local.Uses, local.Captured = nil, nil, nil, nil
+
+	return local
+}
+
 // commonInputs returns the untracked inputs that all sections depend on.
 func commonInputs(local Inputs) Inputs {
-	local.Definitions, local.Places, local.Uses, local.Captured = nil, nil, nil, nil
+	local = hostInputs(local)
 	local.Departed, local.SwappedPorts = nil, nil
 
 	return local
@@ -146,8 +159,5 @@ func (inc *Incremental) hasPolicy(service catalog.Name) bool {
 
 // layOutHost returns the layout of what belongs to no single service, or depends on all of them.
 func (inc *Incremental) layOutHost(g *graph) layout {
-	in := inc.local
-	in.Definitions, in.Places, in.Uses, in.Captured = nil, nil, nil, nil
-
-	return newLayout(g, in, func(b *builder) proxy.Config { return layOutHost(b, inc) })
+	return newLayout(g, hostInputs(inc.local), func(b *builder) proxy.Config { return layOutHost(b, inc) })
 }

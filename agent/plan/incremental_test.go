@@ -3,6 +3,7 @@ package plan_test
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
 	"net/netip"
 	"os"
 	"reflect"
@@ -11,7 +12,9 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/meshd/meshd/agent/ondemand"
 	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
@@ -212,6 +215,68 @@ func TestNewServiceLeavesTheOthersAlone(t *testing.T) {
 
 	if small, large := computations(5), computations(50); small != large || large > 10 {
 		t.Errorf("ran %d computations next to 5 services, and %d next to 50", small, large)
+	}
+}
+
+// The services here compete for a few addresses, and move in and out of the gateways' section.
+func TestSectionsEqualFullRebuild(t *testing.T) {
+	t.Parallel()
+
+	var incremental plan.Incremental
+
+	h := newHistory(1)
+	in, instances := h.next(), map[string]catalog.Definition{}
+
+	for step := range 400 {
+		d := catalog.Definition{Name: pick(h, "a", "a-b", "job", "web"), ID: pick(h, "x", "y"), Port: pick[uint16](h, 0, 80)}
+		key := source.Key(d)
+
+		switch h.random.IntN(7) {
+		case 0:
+			delete(instances, key)
+		case 1:
+			in.Places = map[string]plan.Place{key: pick(h, plan.Place{Network: "net"}, plan.Place{Ingress: jobIngress("job-1", 0)})}
+		case 2:
+			in.Captured = most(h, plan.Captured{Source: d.Ref(), Port: 1001, Via: []netip.Addr{netip.MustParseAddr("127.0.0.6")}})
+		case 3:
+			in.Uses = most(h, ondemand.Use{Destination: named("api")}, ondemand.Use{Source: d.Ref(), Destination: named("db")})
+		default:
+			d.Upstreams = []catalog.Upstream{{Service: "api", LocalPort: pick[uint16](h, 1001, 1002, 1003)}}
+			if h.rarely() {
+				d.Gateway = &catalog.GatewayHost{}
+			}
+
+			instances[key] = d
+		}
+
+		in.Definitions = nil
+		for _, key := range slices.Sorted(maps.Keys(instances)) {
+			in.Definitions = append(in.Definitions, instances[key])
+		}
+
+		got, gotProblems := incremental.Build(in)
+		want, wantProblems := plan.Build(in)
+
+		if !reflect.DeepEqual(want, got) || !slices.Equal(wantProblems, gotProblems) {
+			t.Fatalf("step %d (-full +incremental):\n%s%s", step, cmp.Diff(mustMarshal(want), mustMarshal(got)), cmp.Diff(wantProblems, gotProblems))
+		}
+	}
+}
+
+func TestLookupLeavesThePlanAlone(t *testing.T) {
+	t.Parallel()
+
+	var incremental plan.Incremental
+
+	in := hostShape{services: 5, callers: 2, upstreams: 2, instances: 1}.inputs()
+	incremental.Build(in)
+	before := incremental.Computed()
+
+	in.Uses = []ondemand.Use{{Destination: named("db")}}
+	incremental.Build(in)
+
+	if got := incremental.Computed() - before; got != 0 {
+		t.Errorf("ran %d computations for a DNS lookup", got)
 	}
 }
 

@@ -17,8 +17,8 @@ type section struct {
 	name  catalog.Name
 	graph *graph
 
-	// own is the section's share of the untracked inputs, and pending is where distribute collects the next one.
-	own, pending ownInputs
+	// own is the section's share of the untracked inputs.
+	own ownInputs
 	// in is all untracked inputs of the layout. Its definitions are sorted, and have their defaults applied.
 	in Inputs
 	// claims are the addresses of the section's listeners. taken has those that belong to other sections, as in builder.bound.

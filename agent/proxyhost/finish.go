@@ -37,7 +37,7 @@ func (p *planner) finish(built proxy.Config) finished {
 	if listdiff.Identical(built.Policies, before.built.Policies) {
 		next.config.Policies, next.oversized = before.config.Policies, before.oversized
 	} else {
-		next.oversized = plan.FitPolicies(&next.config, p.inputs.View, feed.MaxPart)
+		next.oversized = p.fitter.Fit(&next.config, p.inputs.View, feed.MaxPart)
 	}
 
 	next.gaps = p.m.envoyGaps(next.config)

@@ -51,6 +51,7 @@ type planner struct {
 	processes []feed.ProxyStatus
 
 	builder  plan.Incremental
+	fitter   plan.PolicyFitter
 	finished finished
 
 	// The last inputs and results, to notice changes.
