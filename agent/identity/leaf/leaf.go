@@ -207,17 +207,28 @@ func fileOf(id spiffe.ID) string {
 // Want replaces the set of identities that need leaves. All other leaves are dropped. They stay on disk until a server has recorded the
 // removal, because a container that restarts during an outage can't get a new one.
 func (m *Manager) Want(ids []spiffe.ID) {
+	m.mu.Lock()
+	retries := m.retries
+	m.mu.Unlock()
+
 	inSync := m.inSync()
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	changed := false
 	for _, e := range m.order {
+		changed = changed || !e.wanted
 		e.wanted = false
 	}
 	for _, id := range ids {
 		e := m.entries[id]
 		if e == nil {
-			e = m.reinstate(id)
+			e, changed = m.reinstate(id), true
+			// The servers would reject the request until they have the registration, at which point Retry is called.
+			if e.leaf == nil && id.Kind == spiffe.KindService && !inSync && m.retries == retries {
+				e.retryAt = time.Now().Add(minBackoff)
+			}
 			m.put(id, e)
 		}
 		e.wanted = true
@@ -229,15 +240,17 @@ func (m *Manager) Want(ids []spiffe.ID) {
 
 		delete(m.entries, e.id)
 		delete(m.fresh, e.id)
-		m.retired[e.id] = true
+		m.retired[e.id], changed = true, true
 
 		return true
 	})
 	if inSync {
 		m.deleteRetired()
 	}
-	m.changed.Announce()
-	m.wake.Announce()
+	if changed {
+		m.changed.Announce()
+		m.wake.Announce()
+	}
 }
 
 // Retry makes Run retry failed requests immediately. Call it when something has changed on the servers.
@@ -377,9 +390,9 @@ func (m *Manager) Run(ctx context.Context) error {
 		wake := m.wake.Next()
 		client, reconnected := m.cfg.Client()
 		due, next := m.due(time.Now())
-		if client != nil {
+		if client != nil && len(due) > 0 {
 			m.renewAll(ctx, client, due)
-			if len(due) > 0 && ctx.Err() == nil {
+			if ctx.Err() == nil {
 				continue
 			}
 		}

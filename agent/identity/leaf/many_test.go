@@ -8,6 +8,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -104,7 +105,7 @@ func TestRegistrationIsAwaited(t *testing.T) {
 	b := newBench(t)
 	b.bubble(func() {
 		var registered atomic.Bool
-		time.AfterFunc(300*time.Millisecond, func() { registered.Store(true) })
+		time.AfterFunc(1300*time.Millisecond, func() { registered.Store(true) })
 		server := &choosy{signer: b.signer, refuse: func() meshpb.Reason {
 			if registered.Load() {
 				return ""
@@ -113,6 +114,54 @@ func TestRegistrationIsAwaited(t *testing.T) {
 		}}
 		if b.fill(30, server, func() bool { return !registered.Load() }); server.refused != 1 {
 			t.Errorf("%d refusals before the registration, want 1", server.refused)
+		}
+	})
+}
+
+func TestNewServiceCostsOneRequest(t *testing.T) {
+	b := newBench(t)
+	b.bubble(func() {
+		var registered atomic.Bool
+
+		server := &choosy{signer: b.signer, refuse: func() meshpb.Reason {
+			if registered.Load() {
+				return ""
+			}
+			return meshpb.ReasonNotRegistered
+		}}
+		m := leaf.New(leaf.Config{
+			Log: slog.New(slog.DiscardHandler), Dir: b.dir, Bundle: func() ca.Bundle { return b.bundle },
+			Client:      func() (meshpb.MeshClient, <-chan struct{}) { return server, nil },
+			Registering: func() bool { return !registered.Load() },
+		})
+
+		var running sync.WaitGroup
+		defer running.Wait()
+
+		ctx, cancel := context.WithCancel(context.Background())
+		defer cancel()
+
+		running.Go(func() { _ = m.Run(ctx) })
+
+		ids := []spiffe.ID{spiffe.Service(agenttest.TrustDomain, "default", "new")}
+		m.Want(ids)
+		time.Sleep(10 * time.Millisecond)
+
+		registered.Store(true)
+		m.Retry()
+		time.Sleep(10 * time.Millisecond)
+
+		if m.Leaf(ids[0]) == nil || server.refused != 0 {
+			t.Errorf("got %v after %d refusals, want a certificate as soon as the service is registered", m.Status(), server.refused)
+		}
+
+		changed := m.Changed()
+		m.Want(ids)
+		m.Retry()
+		synctest.Wait()
+
+		if changed != m.Changed() {
+			t.Error("the same identities were announced as a change")
 		}
 	})
 }
