@@ -25,6 +25,8 @@ type cache struct {
 	Position catalog.Position `json:"position"`
 	Alive    time.Time        `json:"alive"`
 	Topics   []cachedTopic    `json:"topics"`
+	// Addresses is set only in a journal entry, and has the changes to directoryFile.
+	Addresses []cachedItem `json:"addresses,omitempty"`
 }
 
 type cachedTopic struct {
@@ -59,11 +61,17 @@ func (v *View) Load() error {
 			slog.String("file", v.cfg.Dir.Path(cacheFile)), slog.Any("error", err))
 		return nil
 	}
-	s := &Snapshot{directory: v.loadDirectory()}
-	v.savedDirectory = s.directory
+
+	var addresses []cachedItem
+
+	s := &Snapshot{}
 	for _, entry := range all {
 		entry.applyTo(s)
+		addresses = append(addresses, entry.Addresses...)
 	}
+
+	v.savedDirectory = v.loadDirectory()
+	s.directory = v.savedDirectory.with(addresses)
 
 	alive := all[len(all)-1].Alive
 
@@ -91,19 +99,22 @@ func (c cache) applyTo(s *Snapshot) {
 			items = make(map[string][]byte, len(topic.Items))
 		}
 
-		for _, item := range topic.Items {
-			if len(item.JSON) == 0 {
-				delete(items, item.Key)
-			} else {
-				items[item.Key] = item.JSON
-			}
-		}
-
+		applyItems(items, topic.Items)
 		s.topics.set(topic.Topic, content{position: topic.Position, items: items})
 	}
 }
 
-// checkpoint writes the whole snapshot to cacheFile, and starts a new journal.
+func applyItems(items map[string][]byte, changed []cachedItem) {
+	for _, item := range changed {
+		if len(item.JSON) == 0 {
+			delete(items, item.Key)
+		} else {
+			items[item.Key] = item.JSON
+		}
+	}
+}
+
+// checkpoint writes the whole snapshot to cacheFile and directoryFile, and starts a new journal.
 func (v *View) checkpoint(s *Snapshot, alive time.Time) error {
 	v.journal.saved, v.journal.firstChange = nil, time.Time{}
 
@@ -124,7 +135,8 @@ func (v *View) checkpoint(s *Snapshot, alive time.Time) error {
 		return err
 	}
 
-	if err := v.journal.Rewrite(data); err != nil {
+	// The addresses come first, because the rewrite discards their changes. A failure must not keep a deny off the disk, though.
+	if err := errors.Join(v.saveDirectory(s.directory), v.journal.Rewrite(data)); err != nil {
 		return err
 	}
 
@@ -162,7 +174,7 @@ func (v *View) save(stopping bool) bool {
 	if !due && !flush {
 		return true
 	}
-	err := errors.Join(v.persist(s, alive, stopping), v.saveDirectory(s.directory))
+	err := v.persist(s, alive, stopping)
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if err != nil {

@@ -130,6 +130,14 @@ func settingsDiffer(before, after *Snapshot) bool {
 			return true
 		}
 
+		if topic == Addresses() { // it is as large as the mesh
+			if !bytes.Equal(before.topics.get(topic).items[itemRanges], after.topics.get(topic).items[itemRanges]) {
+				return true
+			}
+
+			continue
+		}
+
 		for key := range after.ChangedKeys(before, topic) {
 			_, existed := before.Get(topic, key)
 			if key == itemStaleCallers && !existed {
@@ -137,9 +145,7 @@ func settingsDiffer(before, after *Snapshot) bool {
 			}
 
 			isIntention := topic.Kind == "intentions" && key != "admission"
-			isAddress := topic == Addresses() && key != itemRanges
-
-			if !isIntention && !isAddress && !isEndpointItem(topic, key) {
+			if !isIntention && !isEndpointItem(topic, key) {
 				return true
 			}
 		}

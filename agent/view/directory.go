@@ -1,10 +1,12 @@
 package view
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"io/fs"
 	"log/slog"
+	"maps"
 	"net/netip"
 	"slices"
 	"strings"
@@ -193,10 +195,10 @@ func (d *Directory) makeIndex() {
 	}
 }
 
-// directoryFile is separate from cacheFile, because it is as large as the mesh and rarely changes.
+// directoryFile is separate from cacheFile, because it is as large as the mesh and rarely changes. They share the journal.
 const directoryFile = "addresses.json"
 
-// loadDirectory returns the cached Directory, or nil if there is none.
+// loadDirectory returns the Directory of the last checkpoint, or nil if there is none.
 func (v *View) loadDirectory() *Directory {
 	var items map[string][]byte
 	data, err := v.cfg.Dir.Read(directoryFile)
@@ -206,6 +208,26 @@ func (v *View) loadDirectory() *Directory {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		v.cfg.Log.Error("ignoring the cached virtual addresses; this host has none until it reaches a server", slog.Any("error", err))
 	}
+	return newDirectory(items)
+}
+
+// changesSince returns the items that differ from an earlier Directory, as a journal entry has them. Neither may be nil.
+func (d *Directory) changesSince(before *Directory) (changed []cachedItem) {
+	for key := range differingKeys(before.items, d.items, bytes.Equal) {
+		changed = append(changed, cachedItem{Key: key, JSON: d.items[key]})
+	}
+	return changed
+}
+
+// with returns the Directory after some changes. A nil Directory stays nil, because they would be only a part of the addresses.
+func (d *Directory) with(changed []cachedItem) *Directory {
+	if d == nil || len(changed) == 0 {
+		return d
+	}
+
+	items := maps.Clone(d.items)
+	applyItems(items, changed)
+
 	return newDirectory(items)
 }
 

@@ -39,6 +39,14 @@ func (j *journal) add(s *Snapshot, alive time.Time) bool {
 
 	entry := cache{Format: cacheFormat, Position: s.position, Alive: alive}
 
+	if before := j.saved.directory; s.directory != before {
+		if s.directory == nil || before == nil {
+			return false
+		}
+
+		entry.Addresses = s.directory.changesSince(before)
+	}
+
 	for topic := range s.TouchedTopics(j.saved) {
 		if topic == Addresses() {
 			continue
@@ -60,7 +68,7 @@ func (j *journal) add(s *Snapshot, alive time.Time) bool {
 	}
 
 	j.saved = s
-	if len(entry.Topics) > 0 && j.firstChange.IsZero() {
+	if len(entry.Topics)+len(entry.Addresses) > 0 && j.firstChange.IsZero() {
 		j.firstChange = time.Now()
 	}
 

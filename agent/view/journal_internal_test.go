@@ -224,6 +224,48 @@ func TestDamagedJournalDiscardsTheCache(t *testing.T) {
 	})
 }
 
+func TestAddressesAreJournaled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		v, random := newSavingView(t), rand.New(rand.NewPCG(1, 2))
+
+		change := func(key, value string) {
+			t.Helper()
+
+			next := v.Reported().With(Edits{Addresses(): {key: []byte(value)}})
+			next.renewDirectory()
+			v.set(next, true, time.Time{})
+			synctest.Wait()
+
+			restarted := New(v.cfg)
+			check.NoError(t, restarted.Load())
+
+			if changed := restarted.Snapshot().directory.changesSince(next.directory); len(changed) > 0 {
+				t.Fatalf("%v differs after a crash", changed)
+			}
+		}
+
+		change(itemRanges, `{"ipv4":"240.0.0.0/4","ipv6":"fd00::/96"}`)
+		before := v.file(directoryFile)
+
+		for step := range 30 {
+			change(fmt.Sprint("default/s", random.IntN(4)), []string{"", fmt.Sprintf(`"240.0.0.%d"`, step)}[random.IntN(2)])
+		}
+
+		change("default/last", `"240.0.1.1"`)
+
+		if !bytes.Equal(before, v.file(directoryFile)) {
+			t.Error("a new address rewrote all addresses")
+		}
+
+		v.stop()
+		synctest.Wait()
+
+		if _, _, ok := v.loadDirectory().Addresses(catalog.Name{Namespace: "default", Name: "last"}); !ok {
+			t.Error("an address is only in the journal after a stop")
+		}
+	})
+}
+
 func TestCrashRestoresEveryStep(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		v, random := newSavingView(t), rand.New(rand.NewPCG(1, 2))

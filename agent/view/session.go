@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/listdiff"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -20,8 +21,9 @@ func TooLarge(item []byte) bool { return string(item) == meshpb.TooLarge }
 // session tracks what one stream has subscribed to and received. It turns the server's messages into snapshots.
 type session struct {
 	mu sync.Mutex // the stream's reader and its writer share the session
-	// subscribed has the number of the last Subscribe that each current topic was part of.
-	subscribed map[Topic]uint64
+	// topics are the current topics, and subscribed counts how often each is listed.
+	topics     []Topic
+	subscribed map[Topic]int
 	// incremental is set if the server accepts changes to a subscription.
 	incremental bool
 	// live are the topics that the server has sent on this stream. Only those may
@@ -49,10 +51,11 @@ type session struct {
 }
 
 func newSession(number uint64) *session {
-	return &session{number: number, subscribed: map[Topic]uint64{}, live: map[Topic]uint64{}, dropped: map[Topic]bool{}}
+	return &session{number: number, subscribed: map[Topic]int{}, live: map[Topic]uint64{}, dropped: map[Topic]bool{}}
 }
 
 // subscribe returns the message that subscribes to topics. It records the set first, before any response can arrive.
+// The caller must not modify topics afterward.
 func (s *session) subscribe(topics []Topic) *meshpb.SyncRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -60,17 +63,33 @@ func (s *session) subscribe(topics []Topic) *meshpb.SyncRequest {
 	m := &meshpb.Subscribe{Incremental: s.incremental && s.subscriptions > 0}
 	s.subscriptions, s.unconfirmed = s.subscriptions+1, s.heartbeats
 
-	for _, t := range topics {
-		known := len(s.subscribed)
-		s.subscribed[t] = s.subscriptions
+	var added, removed []Topic
 
-		if len(s.subscribed) > known || !m.GetIncremental() {
-			m.Topics = append(m.Topics, t.Wire())
+	// Removals come last, because a topic that has only moved in the list appears as both.
+	for old, t := range listdiff.Sorted(s.topics, topics, func(a, b *Topic) int { return a.Compare(*b) }) {
+		if t == nil {
+			removed = append(removed, *old)
+			continue
+		}
+
+		s.subscribed[*t]++
+		if s.subscribed[*t] == 1 {
+			added = append(added, *t)
 		}
 	}
 
-	for t, last := range s.subscribed {
-		if last == s.subscriptions {
+	s.topics = topics
+	if !m.GetIncremental() {
+		added = topics
+	}
+
+	for _, t := range added {
+		m.Topics = append(m.Topics, t.Wire())
+	}
+
+	for _, t := range removed {
+		s.subscribed[t]--
+		if s.subscribed[t] > 0 {
 			continue
 		}
 

@@ -57,7 +57,16 @@ func TestSessionFollowsSubscriptions(t *testing.T) {
 			}
 		}
 
-		request := state.subscribe(topics).GetSubscribe()
+		// The list is only partly sorted, and may have duplicates.
+		listed := slices.Concat(topics, topics[:random.IntN(len(topics)+1)])
+		tail := listed[random.IntN(len(listed)+1):]
+		random.Shuffle(len(tail), func(i, j int) { tail[i], tail[j] = tail[j], tail[i] })
+
+		if revision == 1 {
+			listed = topics // the first request is sent as it is
+		}
+
+		request := state.subscribe(listed).GetSubscribe()
 		batch := &meshpb.Batch{Position: &meshpb.Position{Generation: "g", Revision: revision}, Reset_: request.GetTopics()}
 
 		for _, wire := range request.GetRemoved() {
