@@ -26,9 +26,9 @@ func (r *Registry) decide(candidates map[string]version) {
 		}
 	}
 	// A running version never loses, so every round reverts one file to its running version. That guarantees termination.
-	running := r.runningClaims()
+	contested := r.contestedClaims(chosen)
 	for range names {
-		loser, problem := r.conflict(names, chosen, running)
+		loser, problem := r.conflict(names, chosen, contested)
 		if loser == "" {
 			break
 		}
@@ -82,18 +82,34 @@ const (
 	hostClaim           // held by the agent or proxy
 )
 
-// runningClaims returns the claims of the running versions, keyed by the claimed resource.
-func (r *Registry) runningClaims() map[string][]claim {
-	all := make(map[string][]claim, 3*len(r.files))
+// contestedClaims returns the resources that the new versions claim, each with the running versions' claims to it.
+func (r *Registry) contestedClaims(chosen map[string]version) map[string][]claim {
+	contested := map[string][]claim{}
+
+	for name, v := range chosen {
+		if v.equal(r.files[name].running) {
+			continue
+		}
+
+		for _, claims := range v.claims {
+			for _, c := range claims {
+				contested[c.At()] = nil
+			}
+		}
+	}
+
 	for name, f := range r.files {
 		for n := range f.running.definitions {
 			for i := range f.running.claims[n] {
 				c := &f.running.claims[n][i]
-				all[c.At()] = append(all[c.At()], claim{Claim: c, file: name, n: n})
+				if others, ok := contested[c.At()]; ok {
+					contested[c.At()] = append(others, claim{Claim: c, file: name, n: n})
+				}
 			}
 		}
 	}
-	return all
+
+	return contested
 }
 
 // priorityOf returns the priority of one of d's claims. running are the current claims to the same resource. An instance that
@@ -114,19 +130,31 @@ func (r *Registry) priorityOf(c claim, d *catalog.Definition, running []claim) p
 
 // conflict finds two files that claim the same host resource. The loser is the file with the lower priority or, if both are
 // new, the one whose name sorts later. Two conflicting files that an older agent already accepted both stay in effect.
-func (r *Registry) conflict(names []string, chosen map[string]version, running map[string][]claim) (loser, problem string) {
-	taken := make(map[string][]claim, len(running))
+func (r *Registry) conflict(names []string, chosen map[string]version, contested map[string][]claim) (loser, problem string) {
+	// fresh is the part of taken that has the priority newClaim.
+	taken, fresh := make(map[string][]claim, len(names)), map[string][]claim{}
 	for _, c := range r.cfg.HostClaims {
 		taken[c.At()] = append(taken[c.At()], claim{Claim: &c, priority: hostClaim})
 	}
 	for _, name := range names {
 		v := chosen[name]
+		isRunning := v.equal(r.files[name].running)
 		for n := range v.definitions {
 			for i := range v.claims[n] {
-				c := claim{Claim: &v.claims[n][i], file: name, n: n}
-				c.priority = r.priorityOf(c, &v.definitions[n], running[c.At()])
-				for _, o := range taken[c.At()] {
-					if o.file == name || c.Clash(*o.Claim, o.file) == nil || !c.IsInstance() && min(o.priority, c.priority) > newClaim {
+				c := claim{Claim: &v.claims[n][i], file: name, n: n, priority: heldClaim}
+				running, isContested := contested[c.At()]
+				if !isContested && !c.IsInstance() {
+					continue
+				}
+				if !isRunning {
+					c.priority = r.priorityOf(c, &v.definitions[n], running)
+				}
+				rivals := taken[c.At()]
+				if c.priority > newClaim && !c.IsInstance() {
+					rivals = fresh[c.At()]
+				}
+				for _, o := range rivals {
+					if o.file == name || c.Clash(*o.Claim, o.file) == nil {
 						continue
 					}
 					if o.priority < c.priority {
@@ -135,6 +163,9 @@ func (r *Registry) conflict(names []string, chosen map[string]version, running m
 					return c.file, manifest.Locate(c.file, chosen[c.file].data, c.n, c.Clash(*o.Claim, o.file)).Error()
 				}
 				taken[c.At()] = append(taken[c.At()], c)
+				if c.priority == newClaim {
+					fresh[c.At()] = append(fresh[c.At()], c)
+				}
 			}
 		}
 	}
