@@ -32,8 +32,10 @@ const (
 	// has never listed. connectTimeout limits one round of these attempts.
 	connectInterval = time.Second
 	connectTimeout  = 250 * time.Millisecond
-	// maxConnects limits the instances in one round. A host whose applications are all down takes turns.
+	// maxConnects limits the instances of each kind in one round; see nextUnseen.
 	maxConnects = 32
+	// startWindow is how long after its registration an application is expected to start.
+	startWindow = 2 * time.Minute
 	// maxProbed is roughly the number of instances above which listing all sockets is cheaper than probing each one.
 	maxProbed = 128
 	// maxListAge is the longest that probes replace a full list, which alone shows the addresses that sockets are bound to.
@@ -146,20 +148,38 @@ func (g *Group) watchedPorts() []*ports {
 	return slices.AppendSeq(make([]*ports, 0, len(g.ports)), maps.Values(g.ports))
 }
 
-// nextUnseen returns the ports for the next round of connections: those that have waited longest for one.
-func (g *Group) nextUnseen() (unseen []*ports) {
+// nextUnseen returns the ports for the next round of connections: those that have waited longest for one. Applications that are probably
+// starting take turns among themselves, so that hundreds of stopped ones don't delay them.
+func (g *Group) nextUnseen() []*ports {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
+	var starting, stopped []*ports
+
 	for _, p := range g.ports {
-		if !p.seen() && p.network.Name() == "" {
-			unseen = append(unseen, p)
+		switch {
+		case p.seen() || p.network.Name() != "":
+		case time.Since(p.state.Since) < startWindow || g.hasUsableCheck(p.instance):
+			starting = append(starting, p)
+		default:
+			stopped = append(stopped, p)
 		}
 	}
 
+	return slices.Concat(longestWaiting(starting), longestWaiting(stopped))
+}
+
+func longestWaiting(unseen []*ports) []*ports {
 	slices.SortFunc(unseen, func(a, b *ports) int { return a.dialed.Compare(b.dialed) })
 
 	return unseen[:min(len(unseen), maxConnects)]
+}
+
+// hasUsableCheck reports whether one of an instance's checks is passing or warning. g.mu is held.
+func (g *Group) hasUsableCheck(instance string) bool {
+	return slices.ContainsFunc(g.instances[instance].Checks, func(c catalog.Check) bool {
+		return g.entries[entryKey{instance: instance, check: c.Name}].tracker.state.Health.Usable()
+	})
 }
 
 func (g *Group) newPorts(instance string, addresses []netip.AddrPort, udp bool) *ports {
@@ -216,6 +236,7 @@ func (g *Group) watchPorts(ctx context.Context) {
 		defer kernel.Close()
 		nextClosed = kernel.Next
 	}
+	var quiet quietHost
 	for ctx.Err() == nil {
 		changed := g.portsChange.Next()
 		g.mu.Lock()
@@ -228,27 +249,38 @@ func (g *Group) watchPorts(ctx context.Context) {
 			}
 			continue
 		}
-		var closed <-chan struct{}
-		if nextClosed != nil && g.allListening() {
-			closed = nextClosed() // before the scan, so that no exit is missed
+		watched := g.watchedPorts()
+		if quiet.holds(changed) {
+			watched = slices.DeleteFunc(watched, (*ports).hasCloseEvents)
+		} else if listening, _ := g.allListening(); listening && nextClosed != nil {
+			// This precedes the scan, so that no exit is missed.
+			quiet = quietHost{closed: nextClosed(), changed: changed, until: time.Now().Add(changes.UntilBeat(changes.IdleInterval))}
+		} else {
+			quiet = quietHost{}
 		}
 		connect := time.Since(connected) > connectInterval-scanInterval/2 // ticks are not exact
 		if connect {
 			connected = time.Now()
 		}
-		err := g.scan(g.watchedPorts(), connect, &probe)
+		err := g.scan(watched, connect, &probe)
 		if connect {
 			g.connectUnseen(ctx, g.nextUnseen())
 		}
 		if err != nil && !failed {
 			g.log.ErrorContext(ctx, "cannot list listening sockets; only health checks will detect stopped applications", slog.Any("error", err))
 		}
-		if failed = err != nil; closed != nil && !failed && g.allListening() {
+		failed = err != nil
+		listening, others := g.allListening()
+		if failed || !listening {
+			quiet = quietHost{}
+		}
+		if quiet.closed != nil && !others {
 			select {
 			case <-ctx.Done():
 			case <-changed:
-			case <-closed:
-			case <-changes.Beat(changes.IdleInterval): // shutdown(2) stops a listener without closing it
+			case <-quiet.closed:
+			case <-changes.Beat(changes.IdleInterval):
+				quiet = quietHost{}
 				continue
 			}
 		}
@@ -259,17 +291,43 @@ func (g *Group) watchPorts(ctx context.Context) {
 	}
 }
 
-// allListening reports whether every application is up and uses TCP in the agent's network, so that only a closed socket can
-// change its state. The kernel has no event for a socket that starts listening.
-func (g *Group) allListening() bool {
+// quietHost is the time during which the last scan of the ports with close events stays valid. The zero value is never valid.
+type quietHost struct {
+	closed, changed <-chan struct{}
+	// until is needed because shutdown(2) stops a listener without closing it.
+	until time.Time
+}
+
+// holds reports whether the scan is still valid. changed is the current channel of Group.portsChange.
+func (q quietHost) holds(changed <-chan struct{}) bool {
+	select {
+	case <-q.closed:
+		return false
+	default:
+		return q.changed == changed && time.Now().Before(q.until)
+	}
+}
+
+// hasCloseEvents reports whether the ports use TCP in the agent's network, where the kernel signals closed sockets.
+func (p *ports) hasCloseEvents() bool { return !p.udp && p.network.Name() == "" }
+
+// allListening reports whether every application with close events is up, so that only such an event can change its state. The kernel
+// has no event for a socket that starts listening. others is set if there are applications without close events.
+func (g *Group) allListening() (listening, others bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
+	listening = true
+
 	for _, p := range g.ports {
-		if p.udp || p.network.Name() != "" || p.state.Health != catalog.HealthPassing {
-			return false
+		if p.hasCloseEvents() {
+			listening = listening && p.state.Health == catalog.HealthPassing
+		} else {
+			others = true
 		}
 	}
-	return true
+
+	return listening, others
 }
 
 // scan updates the state of ports from the kernel's lists of listening sockets. If thorough is set, it also rechecks
@@ -285,7 +343,7 @@ func (g *Group) scan(all []*ports, thorough bool, probe *procnet.Probe) (failed 
 	}
 	g.mu.Unlock()
 	for t, watched := range tables {
-		list := procnet.Scan
+		list := func() ([]procnet.Socket, error) { return procnet.ScanPort(onlyPort(watched)) }
 		switch {
 		case t.udp:
 			list = procnet.ScanUDP
@@ -308,6 +366,20 @@ func (g *Group) scan(all []*ports, thorough bool, probe *procnet.Probe) (failed 
 		}
 	}
 	return failed
+}
+
+// onlyPort returns the port number that all addresses have, or 0 if there are several. That makes a new instance's scan independent of
+// the host's other sockets.
+func onlyPort(watched []*ports) uint16 {
+	port := watched[0].addresses[0].Port()
+
+	for _, p := range watched {
+		if slices.ContainsFunc(p.addresses, func(a netip.AddrPort) bool { return a.Port() != port }) {
+			return 0
+		}
+	}
+
+	return port
 }
 
 // stillListen reports whether all applications were in the last list, and the probe finds them at the same addresses.

@@ -3,6 +3,7 @@ package check_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"net"
 	"net/netip"
@@ -352,6 +353,80 @@ func TestWatchWhileIdle(t *testing.T) {
 		expect("idle again", time.Second)
 		k.set(func(k *kernel) { k.listen = nil })
 		expect("after an exit without an event", changes.IdleInterval, gone)
+	})
+}
+
+// An instance that must be polled doesn't cause scans of the other instances' sockets.
+func TestPolledInstanceLeavesTheOthersIdle(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var closed changes.Signal
+
+		k := &kernel{listen: []string{"127.0.0.1:8080"}}
+		g := watch(t, check.Config{Sockets: k.sockets, SocketClosed: closed.Next, Dial: k.dial}, at("127.0.0.1:8080"))
+		g.Watch(t.Context(), map[string][]netip.AddrPort{"udp": {netip.MustParseAddrPort("127.0.0.1:9")}}, "udp")
+
+		time.Sleep(1010 * time.Millisecond)
+		k.set(func(k *kernel) { k.looks = 0 })
+		time.Sleep(10 * time.Second)
+
+		k.set(func(k *kernel) {
+			if k.looks != 2 {
+				t.Errorf("%d scans in 10 idle seconds, want 2", k.looks)
+			}
+
+			k.listen = nil
+		})
+		closed.Announce()
+		time.Sleep(200 * time.Millisecond)
+
+		if diff := cmp.Diff([]string{gone}, says(g)); diff != "" {
+			t.Errorf("after an exit (-want +got):\n%s", diff)
+		}
+	})
+}
+
+func TestStoppedApplicationsDoNotDelayAStartingOne(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		k := &kernel{}
+		g := watch(t, check.Config{Sockets: k.sockets, Dial: k.dial}, nil)
+
+		add := func(instance string, port uint16) string {
+			address := netip.AddrPortFrom(netip.MustParseAddr("127.0.0.1"), port)
+			g.Set(instance, check.Instance{Checks: []catalog.Check{{Name: "beat", TTL: catalog.Duration(time.Hour)}}})
+			g.Watch(t.Context(), map[string][]netip.AddrPort{instance: {address}})
+
+			return address.String()
+		}
+		expectFound := func(instance, address string) {
+			t.Helper()
+			k.set(func(k *kernel) { k.takes = []string{address} })
+			time.Sleep(1100 * time.Millisecond)
+
+			if states := g.States(instance); len(states) != 1 {
+				t.Errorf("%s wasn't found within a second: %v", instance, states)
+			}
+		}
+
+		for i := range uint16(200) {
+			add(fmt.Sprint("stopped-", i), 1000+i)
+		}
+
+		time.Sleep(2 * time.Minute)
+
+		address := add("new", 8080)
+		time.Sleep(2 * time.Second)
+		expectFound("new", address)
+
+		for i := range 3 {
+			instance := fmt.Sprint("stopped-", i)
+			if err := g.Report(instance, "beat", catalog.HealthPassing, ""); err != nil {
+				t.Fatal(err)
+			}
+
+			expectFound(instance, fmt.Sprint("127.0.0.1:", 1000+i))
+		}
 	})
 }
 

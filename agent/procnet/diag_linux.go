@@ -14,8 +14,11 @@ import (
 // (sock_diag(7)), which takes a fraction of a millisecond regardless of the number of connections. Reading
 // the tables in /proc/net takes milliseconds even if they are empty, because the kernel walks its whole
 // connection hash table. Scan falls back to them only where sock_diag is not allowed.
-func Scan() ([]Socket, error) {
-	all, err := scanDiag()
+func Scan() ([]Socket, error) { return ScanPort(0) }
+
+// ScanPort is like Scan, but may omit the sockets on other ports, unless port is 0.
+func ScanPort(port uint16) ([]Socket, error) {
+	all, err := scanDiag(port)
 	if err == nil {
 		return all, nil
 	}
@@ -26,8 +29,8 @@ func Scan() ([]Socket, error) {
 	return all, nil
 }
 
-func scanDiag() (all []Socket, err error) {
-	err = sockdiag.Dump(unix.IPPROTO_TCP, sockdiag.Listening, func(s sockdiag.Socket) {
+func scanDiag(port uint16) (all []Socket, err error) {
+	err = sockdiag.DumpPort(unix.IPPROTO_TCP, sockdiag.Listening, port, func(s sockdiag.Socket) {
 		all = append(all, Socket{Address: s.Local, Inode: strconv.FormatUint(uint64(s.Inode), 10), Mark: s.Mark})
 	})
 

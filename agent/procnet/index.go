@@ -2,39 +2,35 @@ package procnet
 
 import "net/netip"
 
-// Index finds sockets by their port.
+// Index finds sockets by their address. Its speed doesn't depend on how many of them share a port.
 type Index struct {
-	sockets []Socket
-	// The sockets on a port form a linked list of 1-based indexes into sockets.
-	first map[uint16]int
-	next  []int
+	addresses map[netip.AddrPort]bool
+	// onlyLoopback has all ports that have a socket.
+	onlyLoopback map[uint16]bool
 }
 
-// NewIndex returns an index of sockets. It retains the slice.
+// NewIndex returns an index of sockets.
 func NewIndex(sockets []Socket) Index {
-	x := Index{sockets: sockets, first: make(map[uint16]int, len(sockets)), next: make([]int, len(sockets))}
-	for i, s := range sockets {
-		x.next[i], x.first[s.Address.Port()] = x.first[s.Address.Port()], i+1
+	x := Index{addresses: make(map[netip.AddrPort]bool, len(sockets)), onlyLoopback: make(map[uint16]bool, len(sockets))}
+
+	for _, s := range sockets {
+		address, port := s.Address.Addr().Unmap(), s.Address.Port()
+		others, known := x.onlyLoopback[port]
+
+		x.addresses[netip.AddrPortFrom(address, port)] = true
+		x.onlyLoopback[port] = address.IsLoopback() && (others || !known)
 	}
+
 	return x
 }
 
 // OnlyLoopback reports whether a port has sockets, and all of them are bound to loopback addresses.
-func (x Index) OnlyLoopback(port uint16) bool {
-	for at := x.first[port]; at != 0; at = x.next[at-1] {
-		if !x.sockets[at-1].Address.Addr().IsLoopback() {
-			return false
-		}
-	}
-	return x.first[port] != 0
-}
+func (x Index) OnlyLoopback(port uint16) bool { return x.onlyLoopback[port] }
 
-// Covers reports whether one of the sockets covers the address.
-func (x Index) Covers(address netip.AddrPort) bool {
-	for at := x.first[address.Port()]; at != 0; at = x.next[at-1] {
-		if x.sockets[at-1].Covers(address) {
-			return true
-		}
-	}
-	return false
+// Covers reports whether one of the sockets covers the address; see Socket.Covers.
+func (x Index) Covers(at netip.AddrPort) bool {
+	address := at.Addr().Unmap()
+	has := func(a netip.Addr) bool { return x.addresses[netip.AddrPortFrom(a, at.Port())] }
+
+	return has(address) || has(netip.IPv6Unspecified()) || address.Is4() && has(netip.IPv4Unspecified())
 }

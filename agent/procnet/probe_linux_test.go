@@ -55,6 +55,27 @@ func TestProbe(t *testing.T) {
 	}
 }
 
+func TestScanPort(t *testing.T) {
+	t.Parallel()
+
+	var addresses []netip.AddrPort
+
+	for range 2 {
+		listener, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer listener.Close() //nolint:errcheck // nothing was sent
+
+		addresses = append(addresses, netip.MustParseAddrPort(listener.Addr().String()))
+	}
+
+	sockets, err := procnet.ScanPort(addresses[0].Port())
+	if index := procnet.NewIndex(sockets); err != nil || !index.Covers(addresses[0]) || index.Covers(addresses[1]) {
+		t.Errorf("got %v, %v, want only %v", sockets, err, addresses[0])
+	}
+}
+
 func TestIndex(t *testing.T) {
 	t.Parallel()
 	var sockets []procnet.Socket

@@ -29,10 +29,17 @@ var errMalformed = errors.New("unexpected response from the kernel")
 
 // Dump calls visit for each IPv4 and IPv6 socket of an IP protocol that is in one of the states. It needs no privileges.
 func Dump(protocol byte, states States, visit func(Socket)) error {
+	return DumpPort(protocol, states, 0, visit)
+}
+
+// DumpPort is like Dump, but lets the kernel skip the sockets on other local ports, unless port is 0.
+func DumpPort(protocol byte, states States, port uint16, visit func(Socket)) error {
 	buffer := make([]byte, netlink.MaxDatagram)
 
 	for _, family := range []byte{unix.AF_INET, unix.AF_INET6} {
 		dump := request{kind: unix.SOCK_DIAG_BY_FAMILY, flags: unix.NLM_F_DUMP, family: family, protocol: protocol, states: states}
+		binary.BigEndian.PutUint16(dump.id[:], port)
+
 		if err := dump.send(buffer, visit); err != nil {
 			return err
 		}
