@@ -110,7 +110,14 @@ func fitTopics(all []view.Topic, held func(view.Topic) bool) []view.Topic {
 }
 
 func (s *subscriptions) callsOutside() bool {
-	return slices.ContainsFunc(s.services.Definitions(), catalog.Definition.CallsOutside)
+	definitions := s.services.Definitions()
+	for i := range definitions { // by index, because this runs after every change, and definitions are large
+		if definitions[i].CallsOutside() {
+			return true
+		}
+	}
+
+	return false
 }
 
 // egressTopics returns the topics for the egress rules and for the intentions that this host enforces on direct egress.

@@ -75,11 +75,13 @@ func (s *Server) Run(ctx context.Context) error {
 	return changes.Follow(func(ctx context.Context) {
 		paths := map[port][]source.ExposedPath{}
 		owners, order := map[port]source.Service{}, []port(nil)
-		for _, instance := range s.services.Snapshot().Services {
+		services := s.services.Snapshot().Services
+		for i := range services {
+			instance := &services[i]
 			for _, path := range instance.Exposed {
 				at := port{instance.Network, path.ListenerPort}
 				if paths[at] == nil {
-					owners[at], order = instance, append(order, at)
+					owners[at], order = *instance, append(order, at)
 				}
 				paths[at] = append(paths[at], path)
 			}

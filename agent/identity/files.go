@@ -18,10 +18,11 @@ const reloadSettle = 2 * time.Second
 // because specifying a path and a command here is equivalent to root access on this host.
 func (m *Manager) certificateFiles() map[string]certfile.Files {
 	all, domain := map[string]certfile.Files{}, m.TrustDomain()
-	for _, s := range m.cfg.Files.State().Services {
-		if d := s.Definition; d.Certificate != nil {
+	services := m.cfg.Files.State().Services
+	for i := range services {
+		if d := &services[i].Definition; d.Certificate != nil {
 			leaf := m.leaves.Leaf(spiffe.Service(domain, d.Ref().Namespace, d.Name)) // read before the roots, so that they cover it
-			all[source.Key(d)] = certfile.Files{CertificateFiles: *d.Certificate, Service: d.Ref(), Leaf: leaf, Roots: m.Roots().Roots(domain)}
+			all[source.Key(*d)] = certfile.Files{CertificateFiles: *d.Certificate, Service: d.Ref(), Leaf: leaf, Roots: m.Roots().Roots(domain)}
 		}
 	}
 	return all

@@ -198,9 +198,10 @@ func (m *Manager) pollWhileDisconnected(interval time.Duration, poll func(contex
 
 // Want requests certificates for the node and these services, and for no others.
 func (m *Manager) Want(services []catalog.Definition) {
-	ids := []spiffe.ID{m.nodeID()}
-	for _, d := range services {
-		ids = append(ids, m.serviceID(d))
+	ids, domain := append(make([]spiffe.ID, 0, 1+len(services)), m.nodeID()), m.TrustDomain()
+	for i := range services {
+		service := services[i].Ref()
+		ids = append(ids, spiffe.Service(domain, service.Namespace, service.Name))
 	}
 	m.leaves.Want(ids)
 }

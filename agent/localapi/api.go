@@ -238,9 +238,15 @@ func errorStatus(err error, otherwise int) int {
 // instance returns the key of the instance that name matches.
 func (api *Server) instance(name string) (string, error) {
 	var found []string
-	for _, d := range api.cfg.Services.Definitions() {
+	definitions := api.cfg.Services.Definitions()
+	for i := range definitions {
+		d := &definitions[i]
+		if !strings.HasSuffix(name, d.InstanceID()) {
+			continue // every heartbeat comes through here, so build no names for the other instances
+		}
+
 		short := d.Ref().Short() + "/" + d.InstanceID()
-		if key := source.Key(d); name == key || name == short || name == d.InstanceID() {
+		if key := source.Key(*d); name == key || name == short || name == d.InstanceID() {
 			found = append(found, key)
 		}
 	}

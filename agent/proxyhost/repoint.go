@@ -99,39 +99,44 @@ func (p *planner) withLeavesInUse(leaves []*ca.Leaf) []*ca.Leaf {
 	if p.fed == nil || slices.Equal(leaves, p.leaves) {
 		return leaves
 	}
-	dropped, kept := map[spiffe.ID]*ca.Leaf{}, leaves
+
+	var dropped []*ca.Leaf
 
 	// Both lists are sorted, so most certificates match by position.
+	kept := leaves
 	for _, leaf := range p.leaves {
 		if at := slices.Index(kept, leaf); at >= 0 {
 			kept = kept[at+1:]
 		} else {
-			dropped[leaf.ID()] = leaf
+			dropped = append(dropped, leaf)
 		}
 	}
 
-	for i := 0; len(dropped) > 0 && i < len(leaves); i++ {
-		delete(dropped, leaves[i].ID())
-	}
+	for _, leaf := range dropped {
+		id := leaf.ID()
+		renewed := slices.ContainsFunc(leaves, func(other *ca.Leaf) bool { return other.ID() == id })
 
-	if len(dropped) == 0 {
-		return leaves
-	}
-
-	inUse := map[*ca.Leaf]bool{}
-	for i := range p.fed.Listeners {
-		inUse[dropped[p.fed.Listeners[i].Source]] = true
-	}
-
-	for i := range p.fed.Inbounds {
-		inUse[dropped[p.fed.Inbounds[i].Service]] = true
-	}
-
-	for _, leaf := range p.leaves {
-		if inUse[leaf] && time.Now().Before(leaf.NotAfter()) {
+		if !renewed && time.Now().Before(leaf.NotAfter()) && usesIdentity(p.fed, id) {
 			leaves = append(leaves, leaf)
 		}
 	}
 
 	return leaves
+}
+
+// usesIdentity reports whether any listener or inbound of a plan presents an identity.
+func usesIdentity(config *proxy.Config, id spiffe.ID) bool {
+	for i := range config.Inbounds {
+		if config.Inbounds[i].Service == id {
+			return true
+		}
+	}
+
+	for i := range config.Listeners {
+		if config.Listeners[i].Source == id {
+			return true
+		}
+	}
+
+	return false
 }

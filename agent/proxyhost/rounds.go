@@ -97,7 +97,12 @@ func (p *planner) fullRound(ctx context.Context, triggers []changes.Source, time
 	p.settled = released && len(held) == 0 && !waits && !p.suspended && p.step.ID == ""
 
 	// Users and symlinks to executables change without notification.
-	named := slices.ContainsFunc(services.Definitions, func(d catalog.Definition) bool { return d.Workload.User+d.Workload.Path != "" })
+	named := false
+	for i := range services.Definitions {
+		w := &services.Definitions[i].Workload
+		named = named || w.User != "" || w.Path != ""
+	}
+
 	if failed && p.sockets.justFailed() {
 		timer.Reset(PlanGap)
 	} else if failed || len(held) > 0 || waits || named {

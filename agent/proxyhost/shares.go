@@ -47,8 +47,8 @@ func (m *Manager) shareLimits(ctx context.Context) error {
 func (m *Manager) hasRateLimits() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for _, policy := range m.state.Config.Policies {
-		for _, port := range policy.Traffic {
+	for i := range m.state.Config.Policies {
+		for _, port := range m.state.Config.Policies[i].Traffic {
 			if len(port.RateLimits) > 0 {
 				return true
 			}

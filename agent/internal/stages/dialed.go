@@ -9,7 +9,8 @@ import (
 
 // Dialed returns the addresses of the local services whose adoptions set preserve_dialed_address.
 func Dialed(seen *view.Snapshot, definitions []catalog.Definition) (all map[catalog.Name][]catalog.AdoptedAddress) {
-	for _, def := range definitions {
+	for i := range definitions {
+		def := &definitions[i]
 		if !def.Adoptable {
 			continue
 		}
