@@ -105,7 +105,7 @@ func (s *Store) of(gateway catalog.Name) index {
 
 // Certificate implements tls.Config.GetCertificate for a gateway's listeners. It prefers an exact name to a wildcard, and an earlier
 // certificate to a later one, unless it has expired or the client doesn't support its key. The defaults are used when no name
-// matches. Errors wrap ErrNoCertificate.
+// matches. The result's Leaf is always set. Errors wrap ErrNoCertificate.
 func (s *Store) Certificate(gateway catalog.Name, hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
 	x, name := s.of(gateway), normalize(hello.ServerName)
 	if IsChallenge(hello) {

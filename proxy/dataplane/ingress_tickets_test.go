@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/tlscert"
+	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/tests/testutil/check"
 	"github.com/meshd/meshd/tests/testutil/l7test"
 )
@@ -83,5 +84,32 @@ func TestTicketsAreBoundToTheirCertificate(t *testing.T) {
 				t.Error("a session outlived its removed certificate")
 			}
 		})
+	}
+}
+
+func TestChallengeClientMayOfferATicket(t *testing.T) {
+	t.Parallel()
+
+	const host = "shop.example.com"
+
+	e := newEntrance(t, webListeners+`, "sites": [{"name": "all", "hosts": ["*.example.com"], "service": "api"}]`, l7test.App(t, repeatsHead))
+	check.NoError(t, e.a.certificates.Set([]tlscert.Bundle{{
+		Gateway:    catalog.Name{Namespace: "default", Name: "web"},
+		Challenges: []tlscert.Challenge{{Type: tlscert.TLSALPN01, Host: host, Token: "token", KeyAuthorization: "token.thumbprint"}},
+	}}))
+
+	config := &tls.Config{
+		ServerName: host, InsecureSkipVerify: true, NextProtos: []string{certstore.ALPN}, ClientSessionCache: tls.NewLRUClientSessionCache(1),
+	}
+
+	for _, want := range []bool{false, true} {
+		conn := tls.Client(dial(t, e.ports["443"]), config)
+
+		_, err := io.ReadAll(conn) // the ticket precedes the end of the stream
+		check.NoError(t, err)
+
+		if got := conn.ConnectionState().DidResume; got != want {
+			t.Errorf("resumed: got %t, want %t", got, want)
+		}
 	}
 }
