@@ -107,3 +107,19 @@ func TestAbandonedPeerRequestIsNoFailure(t *testing.T) { //nolint:tparallel // t
 		}
 	})
 }
+
+func TestPeerRequestThatTheApplicationDropsIsAFailure(t *testing.T) { //nolint:tparallel // the subtests call it in the callback
+	t.Parallel()
+
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
+		t.Parallel()
+
+		m := p.mesh(t, "", func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) })
+		m.moveCallerToPeer()
+		m.do("POST /", nil)
+
+		if got := m.awaitPeerAttempts(1); len(got) != 1 || got[5] != 1 {
+			t.Errorf("attempts by status class: got %v, want only one failure", got)
+		}
+	})
+}
