@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dataplane"
 )
 
@@ -119,4 +120,48 @@ func TestOneTimeoutFailsNoCall(t *testing.T) {
 
 		calls.Wait()
 	})
+}
+
+func TestWaitingSessionSeesARestrictedPlan(t *testing.T) {
+	t.Parallel()
+
+	for name, test := range map[string]struct {
+		change func(*proxy.Listener, *proxy.Cluster)
+		want   dataplane.Reason
+	}{
+		"its workload is removed": {
+			func(l *proxy.Listener, _ *proxy.Cluster) { l.Workloads = l.Workloads[1:] }, dataplane.ReasonDenied,
+		},
+		"its upstream is denied": {
+			func(_ *proxy.Listener, c *proxy.Cluster) { c.Denied, c.Endpoints = "denied by default", nil }, dataplane.ReasonDenied,
+		},
+		"its upstream switches to HTTP": {
+			func(_ *proxy.Listener, c *proxy.Cluster) { c.Protocol = catalog.ProtocolHTTP }, dataplane.ReasonProtocol,
+		},
+		"its listener passes to another service": {
+			func(l *proxy.Listener, _ *proxy.Cluster) { l.Source = service("batch") }, dataplane.ReasonConnect,
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{serveTCP(t, echo)}, intention: allow()})
+			caller := proxy.Process{User: 1000}
+
+			listener, cluster := m.a.plan.Listeners[0], m.a.plan.Clusters[0]
+			listener.Kind, listener.Workloads = proxy.ListenGuarded, []proxy.Workload{{User: &caller.User}, {User: new(caller.User + 1)}}
+
+			apply := func() {
+				m.a.plan.Listeners, m.a.plan.Clusters = []proxy.Listener{listener}, []proxy.Cluster{cluster}
+				m.a.apply()
+			}
+			apply()
+
+			got := dataplane.RetrySession(t.Context(), m.a.plane, listener.Name, caller, func() {
+				test.change(&listener, &cluster)
+				apply()
+			})
+			same(t, "reason", got, test.want)
+		})
+	}
 }

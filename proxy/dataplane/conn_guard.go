@@ -54,7 +54,8 @@ func notWorkload(source spiffe.ID) string {
 	return flow.MayNotCall + source.Name + ": it is not part of this service's workload"
 }
 
-// routeOf returns where an outbound connection goes under a snapshot, nil if its listener is gone.
+// routeOf returns where an outbound connection goes under a snapshot, nil if its listener is gone. An unauthorized route has no
+// router or destinations, so check for one before routing a call.
 func (c *connection) routeOf(s *snapshot) *upstreamRoute { return c.routeAt(s, c.listener) }
 
 // routeAt is routeOf for any key of snapshot.upstreams.

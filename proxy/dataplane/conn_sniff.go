@@ -375,7 +375,7 @@ func (s *sniffedConn) openServer(ctx context.Context) {
 	server, done, reason := s.plane.meshDialer.connect(ctx, s.conn, s.route)
 	for reason != "" && s.awaitRedial(ctx, reason) {
 		route := s.conn.routeOf(s.plane.plan.current())
-		if route == nil || route.source != s.route.source || route.cluster.Name != s.route.cluster.Name {
+		if route == nil || route.unauthorized || route.source != s.route.source || route.cluster.Name != s.route.cluster.Name {
 			break
 		}
 		server, done, reason = s.plane.meshDialer.connect(ctx, s.conn, route)

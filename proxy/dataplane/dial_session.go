@@ -136,8 +136,12 @@ func (f *upstreamSide) startRound() bool {
 	f.reason, f.obstacle = "", delivery.Final
 	c.endpoint, c.cause, c.dialErr, c.rejectedRemotely = "", "", nil, false
 
-	if route.source != f.route.source {
+	switch {
+	case route.source != f.route.source:
 		f.reason = ReasonConnect
+		return false
+	case route.unauthorized: // the review of the new plan may not have reached the session yet
+		f.reason = ReasonDenied
 		return false
 	}
 

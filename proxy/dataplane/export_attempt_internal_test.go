@@ -3,6 +3,9 @@ package dataplane
 import (
 	"context"
 	"time"
+
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/flow"
 )
 
 // SimulateCall runs the attempt loop for one call to a listener, and reports whether it connects. connect stands in for the network:
@@ -43,4 +46,25 @@ func SimulateCall(p *Plane, listener string, connect func(instance string, timeo
 		e.links.Attempts.Record(context.DeadlineExceeded)
 		outcome.miss, outcome.endpoint, outcome.began, outcome.timeout = missUnreachable, e, w.now, context.DeadlineExceeded
 	}
+}
+
+// RetrySession routes a session of a local process, calls change, and returns why the session's next round of attempts fails. It acts
+// like a waiting session that sees a new plan before the review of that plan has reached it.
+func RetrySession(ctx context.Context, p *Plane, listener string, caller proxy.Process, change func()) Reason {
+	c := p.conns.newConnection(flow.Outbound)
+	c.listener, c.owner.process = listener, &caller
+
+	route, reason := p.route(c)
+	if reason != "" {
+		return reason
+	}
+
+	f := p.meshDialer.newUpstreamSide(c, route)
+	defer f.release()
+
+	f.Destination()
+	change()
+	f.Try(ctx)
+
+	return f.giveUp(ctx)
 }
