@@ -96,7 +96,7 @@ func decodePlan(data []byte) (_ []proxy.Part, ignored int, _ error) {
 		parts, rest = parts.With(change.Put, change.Drop), rest[end:]
 	}
 
-	return parts.All(), ignored, nil //nolint:nilerr // an incomplete last change was never confirmed
+	return parts.All(), ignored, nil
 }
 
 // mayBeInterrupted reports whether a crash can explain the unreadable end of planFile. It can't if another change follows, or if the
