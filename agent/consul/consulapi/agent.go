@@ -49,7 +49,7 @@ func (s *Server) agentServices(c *call) (any, error) {
 		return nil, err
 	}
 	all := map[string]*api.AgentService{}
-	for _, l := range withSidecars(s, s.locals(c, onlyService)) {
+	for _, l := range withSidecars(s, s.locals(c, withoutChecks)) {
 		if match(l.service) {
 			all[l.service.ID] = l.service
 		}
@@ -63,7 +63,7 @@ func (s *Server) agentChecks(c *call) (any, error) {
 		return nil, err
 	}
 	all := map[string]*checkRow{}
-	for _, l := range append(s.locals(c, onlyChecks), local{checks: s.NodeChecks.visible(c)}) {
+	for _, l := range append(s.locals(c, withChecks), local{checks: s.NodeChecks.visible(c)}) {
 		for _, one := range l.checks {
 			if match(one) {
 				all[one.CheckID] = new(checkRowOf(one))

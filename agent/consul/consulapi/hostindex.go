@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/internal/listdiff"
@@ -28,7 +29,7 @@ const (
 	byNodeCheckCopy                   // has no value; see consul.NodeCheckName
 )
 
-// A hosted is an instance on this host, from any source. It is immutable.
+// A hosted is an instance on this host, from any source. It is immutable, except for located.
 type hosted struct {
 	source.Service
 
@@ -37,6 +38,7 @@ type hosted struct {
 	// instance has the listing of a service file, and no mesh address.
 	instance *instance
 	handles  []handle
+	located  atomic.Pointer[locatedService]
 }
 
 func newHosted(node string, one source.Service) *hosted {

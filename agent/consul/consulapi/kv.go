@@ -162,7 +162,7 @@ func (k *keyValue) checks(namespace string) map[string]string {
 	reader := new(caller)
 	reader.rights.Store(&rights{Whoami: client.Whoami{Rules: catalog.WorkloadRules([]string{namespace}, "")}})
 	statuses := map[string]string{}
-	for _, l := range k.server.locals(&call{Request: new(http.Request), query: url.Values{"ns": {namespace}}, who: reader}, onlyChecks) {
+	for _, l := range k.server.locals(&call{Request: new(http.Request), query: url.Values{"ns": {namespace}}, who: reader}, withChecks) {
 		for _, check := range l.checks {
 			statuses[check.CheckID] = check.Status
 		}

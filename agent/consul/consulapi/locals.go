@@ -24,15 +24,12 @@ type local struct {
 	names     map[string]string // names of its checks in the mesh, by check ID
 }
 
-// A detail says which of a local's expensive parts are needed.
+// A detail says which parts of a local are needed.
 type detail int
 
 const (
-	everything detail = iota
-	// onlyService leaves out the checks.
-	onlyService
-	// onlyChecks may leave out everything about the service except its ID, name and tags.
-	onlyChecks
+	withChecks detail = iota
+	withoutChecks
 )
 
 // locals returns the local instances that the caller may read. The following functions return subsets of them.
@@ -41,7 +38,7 @@ func (s *Server) locals(c *call, wanted detail) []local {
 }
 
 func localsWithID(s *Server, c *call, id string) []local {
-	all := buildLocals(s, c, everything, s.hosted.find(handle{byID, id}), []string{id})
+	all := buildLocals(s, c, withChecks, s.hosted.find(handle{byID, id}), []string{id})
 
 	return slices.DeleteFunc(all, func(l local) bool { return l.service.ID != id })
 }
@@ -55,7 +52,7 @@ func localsNamed(s *Server, c *call, name catalog.Name) []local {
 		}
 	}
 
-	all := buildLocals(s, c, everything, s.hosted.find(handle{byName, name.String()}), connectIDs)
+	all := buildLocals(s, c, withChecks, s.hosted.find(handle{byName, name.String()}), connectIDs)
 
 	return slices.DeleteFunc(all, func(l local) bool { return cmp.Or(l.listedRef, l.ref) != name })
 }
@@ -69,7 +66,7 @@ func localsForCheck(s *Server, c *call, id string) []local {
 		connectIDs = append(connectIDs, h.id)
 	}
 
-	return buildLocals(s, c, everything, found, connectIDs)
+	return buildLocals(s, c, withChecks, found, connectIDs)
 }
 
 // buildLocals returns the instances and the Nomad Connect services that the caller may read.
@@ -101,19 +98,15 @@ func buildLocals(s *Server, c *call, wanted detail, instances []*hosted, connect
 func buildLocal(s *Server, c *call, wanted detail, h *hosted, r *registration) local {
 	l := local{ref: h.Definition.Ref(), listedRef: h.instance.listedRef(), key: h.key, origin: h.Origin}
 
-	switch {
-	case r.ID != "":
+	if r.ID != "" {
 		l.service = new(r.Echo)
-	case wanted == onlyChecks:
-		tags := catalog.Instance{Tags: h.instance.Tags, Listing: h.Listing}.ListedTags()
-		l.service = &api.AgentService{ID: h.instance.serviceID(), Service: h.instance.name(), Tags: append([]string{}, tags...)}
-	default:
+	} else {
 		l.service = unregisteredService(s, c, h)
 	}
 
 	l.service.Datacenter = s.cfg.Datacenter
 
-	if wanted == onlyService {
+	if wanted == withoutChecks {
 		return l
 	}
 
@@ -149,16 +142,32 @@ func buildLocal(s *Server, c *call, wanted detail, h *hosted, r *registration) l
 	return l
 }
 
-// unregisteredService returns an instance from another source with the address at which it responds to the caller.
-func unregisteredService(s *Server, c *call, h *hosted) *api.AgentService {
-	one, i, address := h.Service, *h.instance, s.host.MeshAddress()
+// A locatedService is a result of unregisteredService, with everything that it depends on other than the instance.
+type locatedService struct {
+	meshAddress string
+	loopback    []uint16
+	viewer      viewer
+	service     api.AgentService
+}
 
-	one.Loopback = s.host.Checks.Loopback(h.key)
+// unregisteredService returns an instance from another source with the address at which it responds to the caller. The result is a
+// shallow copy.
+func unregisteredService(s *Server, c *call, h *hosted) *api.AgentService {
+	address, loopback, v := s.host.MeshAddress(), s.host.Checks.Loopback(h.key), s.host.viewer(c)
+
+	if last := h.located.Load(); last != nil && last.meshAddress == address && slices.Equal(last.loopback, loopback) && last.viewer == v {
+		return new(last.service)
+	}
+
+	one, i := h.Service, *h.instance
+
+	one.Loopback = loopback
 	i.MeshAddress = one.Definition.Instance(s.host.Node, address).MeshAddress
 	i.Listing = one.Listed(address)
 
-	service := direct(&i, s.host.viewer(c))
+	service := direct(&i, v)
 	service.Proxy = nil
+	h.located.Store(&locatedService{meshAddress: address, loopback: slices.Clone(loopback), viewer: v, service: *service})
 
 	return service
 }

@@ -39,11 +39,11 @@ type testHost struct {
 	built int
 }
 
-func newTestHost(t testing.TB) *testHost {
-	t.Helper()
+func newTestHost(tb testing.TB) *testHost {
+	tb.Helper()
 
 	h, log := new(testHost), slog.New(slog.DiscardHandler)
-	dir := check.Must(statedir.Open(filepath.Join(t.TempDir(), "state")))
+	dir := check.Must(statedir.Open(filepath.Join(tb.TempDir(), "state")))
 
 	h.Server = New(Config{}, Host{
 		Log: log, Dir: dir, Node: "a", Checks: healthcheck.New(healthcheck.Config{Log: log}),
@@ -65,11 +65,11 @@ func newTestHost(t testing.TB) *testHost {
 	return h
 }
 
-func (h *testHost) apply(t testing.TB, files []source.Service, registered registrations) {
-	t.Helper()
+func (h *testHost) apply(tb testing.TB, files []source.Service, registered registrations) {
+	tb.Helper()
 
 	if err := h.store(registered); err != nil {
-		t.Fatal(err)
+		tb.Fatal(err)
 	}
 
 	h.files.Publish(source.State{Services: files})
@@ -111,15 +111,21 @@ func TestHostIndexAgreesWithAScan(t *testing.T) {
 			registered.put(r.key(), r)
 		case choice < 4 && id == consul.InstanceID(id):
 			file := randomFile(random, id)
-			file.Listing.Tags = pick(random, nil, []string{"a=b"})
+			file.Definition.Port = 8000 + uint16(id[1])
+			// Where these addresses respond depends on the viewer and on the mesh address.
+			file.Published = map[string]string{source.PortKey(file.Definition.Port, catalog.ProtocolTCP): pick(random, "127.0.0.1:80", "192.0.2.1:80")}
 			files = append(files, file)
 		}
 
 		h.apply(t, files, registered)
 
+		address := pick(random, "192.0.2.1:7443", "192.0.2.2:7443")
+		h.host.MeshAddress = func() string { return address }
+		c.RemoteAddr = pick(random, "127.0.0.1:1", "192.0.2.3:1")
+
 		incremental := h.hosted
 		h.hosted = newHostIndex(&h.host)
-		all := h.locals(c, everything)
+		all := h.locals(c, withChecks)
 		h.hosted = incremental
 
 		compare := func(what string, got []local, match func(local) bool) {
@@ -140,11 +146,10 @@ func TestHostIndexAgreesWithAScan(t *testing.T) {
 			}
 		}
 
-		compare("all", h.locals(c, everything), func(local) bool { return true })
+		compare("all", h.locals(c, withChecks), func(local) bool { return true })
 
-		if !slices.EqualFunc(all, h.locals(c, onlyService), func(a, b local) bool { return reflect.DeepEqual(a.service, b.service) }) ||
-			!slices.EqualFunc(all, h.locals(c, onlyChecks), func(a, b local) bool { return reflect.DeepEqual(a.checks, b.checks) }) {
-			t.Fatalf("step %d: leaving out a detail changed the rest", step)
+		if !slices.EqualFunc(all, h.locals(c, withoutChecks), func(a, b local) bool { return reflect.DeepEqual(a.service, b.service) }) {
+			t.Fatalf("step %d: leaving out the checks changed a service", step)
 		}
 
 		for id := range ids {

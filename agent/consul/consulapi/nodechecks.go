@@ -189,10 +189,10 @@ func NodeStates(host *check.Group, n *NodeChecks) (all []check.State) {
 
 // visible returns the checks if the caller may read the node or change them.
 func (n *NodeChecks) visible(c *call) (all api.HealthChecks) {
-	if !c.who.may(catalog.VerbRead, client.KindNode, catalog.Name{Name: n.host.Node}) && mayFailNode(c) != nil {
+	checks, states := n.all()
+	if len(checks) == 0 || !c.who.may(catalog.VerbRead, client.KindNode, catalog.Name{Name: n.host.Node}) && mayFailNode(c) != nil {
 		return nil
 	}
-	checks, states := n.all()
 	for i, own := range checks {
 		all = append(all, &api.HealthCheck{
 			Node: n.host.Node, CheckID: own.ID, Name: own.Name, Notes: own.Notes, Type: own.Listed().Type, ServiceTags: []string{},
