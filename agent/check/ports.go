@@ -252,7 +252,7 @@ func (g *Group) watchPorts(ctx context.Context) {
 		watched := g.watchedPorts()
 		if quiet.holds(changed) {
 			watched = slices.DeleteFunc(watched, (*ports).hasCloseEvents)
-		} else if listening, _ := g.allListening(); listening && nextClosed != nil {
+		} else if listening, _ := g.allListening(); listening && nextClosed != nil && slices.ContainsFunc(watched, (*ports).hasCloseEvents) {
 			// This precedes the scan, so that no exit is missed.
 			quiet = quietHost{closed: nextClosed(), changed: changed, until: time.Now().Add(changes.UntilBeat(changes.IdleInterval))}
 		} else {
