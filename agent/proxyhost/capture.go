@@ -3,11 +3,13 @@ package proxyhost
 import (
 	"errors"
 	"fmt"
+	"net/netip"
 	"slices"
 	"time"
 
 	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 )
@@ -86,9 +88,22 @@ func (m *Manager) ServesCaptured() error {
 // LostPorts returns the ports of listeners that another process has held for a while.
 func (m *Manager) LostPorts() (lost []uint16) {
 	for _, l := range m.Listeners() {
-		if address, err := parseListen(l.Address); err == nil && l.inUse && time.Since(l.Since) > holderInterval {
+		if !l.inUse || time.Since(l.Since) <= holderInterval {
+			continue
+		}
+
+		if address, err := parseListen(l.Address); err == nil && !m.proxyHolds(address) {
 			lost = append(lost, address.Port())
 		}
 	}
+
 	return lost
+}
+
+// proxyHolds reports whether one of our proxies listens on an address. After an agent restart, its ports count as in use until it has
+// reconnected, which can take long on a busy host. Moving them would refuse the calls that it is serving.
+func (m *Manager) proxyHolds(address netip.AddrPort) bool {
+	pids := m.cfg.Feed.PIDs()
+
+	return len(pids) > 0 && procnet.HolderOf(address, pids).PID != 0
 }

@@ -145,6 +145,18 @@ func (s *Server) HasDisconnected(proxyID string) bool {
 	return false
 }
 
+// PIDs returns the IDs of all mesh-proxy processes that may be running, including those that haven't reconnected yet.
+func (s *Server) PIDs() (pids []int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	for _, p := range s.processes {
+		pids = append(pids, p.status().PID)
+	}
+
+	return pids
+}
+
 func (s *Server) processesChanged() {
 	select {
 	case s.unsaved <- struct{}{}:
