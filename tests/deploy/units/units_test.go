@@ -26,6 +26,7 @@ const (
 	inWorker    = "echo $$ >/sys/fs/cgroup/system.slice/worker.service/cgroup.procs && " + asWeb
 	listStandby = "nft list ruleset | sed -n '/meshd_standby/,/^}/p'"
 	signalAgent = "systemctl kill --kill-who=main meshd-agent --signal="
+	agentLog    = "journalctl --no-pager --unit meshd-agent"
 	markSysctl  = "/proc/sys/net/ipv4/tcp_fwmark_accept"
 
 	networkdConfig = "/run/systemd/networkd.conf.d/10-meshd.conf"
@@ -70,6 +71,10 @@ func startMachine(t *testing.T) machine {
 	t.Cleanup(func() { _ = api.Close() })
 
 	m.Must("chmod 755 /mnt/svid && sh /mnt/install.sh")
+
+	// The jobs get one attempt each. Turning capture on then waits for the proxy to have their certificates too.
+	m.await(agentLog, "/svc/backup")
+	m.await(agentLog, "/svc/jobs")
 	m.await("meshctl capture on --confirm 0s", "capture is on")
 	m.await("dig +short -p 7453 @127.0.0.1 api.virtual.mesh >/etc/api-address && "+asWeb+"identity", "web")
 
