@@ -5,7 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
+	"net/url"
 	"strings"
 
 	"github.com/meshd/meshd/ca/spiffe"
@@ -44,10 +46,38 @@ func (f *field) lane(ctx context.Context, name string, s scenario) (lane, error)
 	default:
 		err = f.checkHTTP(ctx, l)
 	}
+	if err == nil && isMesh(name) {
+		err = f.awaitMetrics(ctx, l)
+	}
 	if err != nil {
 		return l, fmt.Errorf("check %s with %s: %w", name, s, err)
 	}
 	return l, nil
+}
+
+// awaitMetrics waits until a lane's proxies listen for scrapes, which may be after their first requests. It only connects, because a
+// scrape would add to the memory that is measured.
+func (f *field) awaitMetrics(ctx context.Context, l lane) error {
+	for _, p := range l.parts {
+		page, err := url.Parse(p.metrics)
+		if err != nil {
+			return err
+		}
+
+		err = harness.Retry(ctx, f.alive, func() error {
+			conn, err := new(net.Dialer).DialContext(ctx, "tcp", page.Host)
+			if err != nil {
+				return err
+			}
+
+			return conn.Close()
+		})
+		if err != nil {
+			return fmt.Errorf("wait for the metrics endpoint: %w", err)
+		}
+	}
+
+	return nil
 }
 
 // sendOnce sends one batch of requests in a new session.

@@ -62,7 +62,7 @@ func (f *field) usage() (usage, error) {
 		if err != nil {
 			return usage{}, err
 		}
-		cpu, err := load.CPU(pids)
+		cpu, err := cpuOfSurvivors(pids)
 		if err != nil {
 			return usage{}, err
 		}
@@ -76,6 +76,20 @@ func (f *field) usage() (usage, error) {
 		out.ours += time.Duration(ru.Utime.Nano() + ru.Stime.Nano())
 	}
 	return out, nil
+}
+
+// cpuOfSurvivors is like load.CPU, but skips processes that have exited. An agent runs nft at any time.
+func cpuOfSurvivors(pids []int) (sum time.Duration, err error) {
+	for _, pid := range pids {
+		cpu, err := load.CPU([]int{pid})
+		if err != nil && !errors.Is(err, unix.EINVAL) { // the process's clock no longer exists
+			return 0, err
+		}
+
+		sum += cpu
+	}
+
+	return sum, nil
 }
 
 // since returns the shares of the machine's CPU time that other processes and the hypervisor took after before.

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
+	"syscall"
 )
 
 // PrivateMemory returns the bytes of anonymous memory of a process and its descendants.
@@ -36,7 +37,7 @@ func Family(pid int) ([]int, error) {
 	}
 	for _, path := range tasks {
 		data, err := os.ReadFile(path)
-		if errors.Is(err, fs.ErrNotExist) {
+		if errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ESRCH) {
 			continue // the thread has ended
 		}
 		if err != nil {
