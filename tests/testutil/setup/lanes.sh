@@ -29,17 +29,6 @@ run() { # run NICENESS TARGET
 	} 3>>"$summary"
 }
 
-# excerpt prints at most 60 lines of a failed target's log: the first race report or panic, or else
-# the failed tests, or else the end.
-excerpt() { # excerpt LOG
-	{
-		grep -a -m 1 -A 59 -E '^(WARNING: DATA RACE|panic:|fatal error:)' "$1" ||
-			# A test's messages precede its FAIL line in verbose output, and follow it otherwise.
-			grep -a -B 12 -A 20 -E '^ *--- FAIL' "$1" ||
-			tail -n 30 "$1"
-	} | awk '!/^(ok |\? |=== [A-Z]+ | *--- (PASS|SKIP))/ && n++ < 60 { print substr($0, 1, 300) }'
-}
-
 for lane in "$@"; do
 	read -r -a words <<<"$lane"
 	for word in "${words[@]}"; do
@@ -52,18 +41,15 @@ for lane in "$@"; do
 done
 wait
 
-mapfile -t failed < <(awk '$NF == "FAILED" { print $1 }' "$summary")
-for target in "${failed[@]}"; do
-	printf '\n=== %s failed; the full log is %s\n' "$target" "$logs/$target.log"
-	excerpt "$logs/$target.log"
-done
-
 printf '\n%-18s %5s  %5s  %5s\n' target start took CPU
 cat "$summary"
 printf '%-18s %5s  %s\n' total '' "$(clock "$SECONDS")"
-# The table can push the excerpts out of a short tail, so the names of the failed tests come last.
+
+# The failures come last, and share about 120 lines.
+mapfile -t failed < <(awk '$NF == "FAILED" { print $1 }' "$summary")
 for target in "${failed[@]}"; do
-	awk -v target="$target" '/^ *--- FAIL/ && n++ < 6 { print target ": " $3 }' "$logs/$target.log"
+	printf '\n=== %s failed; the full log is %s\n' "$target" "$logs/$target.log"
+	awk -v budget=$((120 / ${#failed[@]})) -f tests/testutil/setup/excerpt.awk "$logs/$target.log"
 done
 # A lane that was killed has no line, so count the lines too.
 expected=$(printf '%s\n' "$@" | tr ' ' '\n' | sort -u | grep -c '^[a-z]')
