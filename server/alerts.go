@@ -54,8 +54,6 @@ type alerts struct {
 
 const (
 	codeNoLeader = "no_leader"
-	// largeMesh is the number of instances from which a scan costs too much to repeat for a request about one call or node.
-	largeMesh = 500
 	// defaultStartupTime is how long a first deployment may take before its alerts are sent.
 	defaultStartupTime = 5 * time.Minute
 )
@@ -217,15 +215,6 @@ func (a *alerts) leaderless(ctx context.Context) diagnosis.Findings {
 
 // Alerts implements api.Alerts.
 func (a *alerts) Alerts(ctx context.Context) []client.Alert { return a.monitor.Alerts(ctx) }
-
-// RecentAlerts implements api.Alerts.
-func (a *alerts) RecentAlerts(ctx context.Context) []client.Alert {
-	if state.Instances.Len(a.m.state.Snapshot()) < largeMesh {
-		return a.monitor.Alerts(ctx)
-	}
-
-	return a.monitor.RecentAlerts(ctx)
-}
 
 // Test implements api.Alerts.
 func (a *alerts) Test(ctx context.Context, who string) []client.Delivery {

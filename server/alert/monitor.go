@@ -26,8 +26,6 @@ const (
 	freshFor = time.Second
 	// cheapScan is the duration below which a user's request repeats a background scan.
 	cheapScan = 500 * time.Millisecond
-	// recentFor is how long RecentAlerts reuses a scan. It exceeds the time between the leader's scans.
-	recentFor = 15 * time.Second
 	// lookTimeout limits a scan, apart from the time to read a backlog of responses. Each source has a shorter timeout.
 	lookTimeout = 8 * time.Second
 	// maxUserWait is how long a request waits for a scan if the previous one is recent. API clients give up after 10 s.
@@ -71,7 +69,6 @@ type Monitor struct {
 	ledger Ledger
 	// previous holds the previous scan during a scan that may outlast maxUserWait.
 	previous atomic.Pointer[finishedScan]
-	last     atomic.Pointer[finishedScan]
 	turn     chan struct{} // held during a scan; guards the remaining fields
 
 	latest   lifecycle.Scan
@@ -122,15 +119,6 @@ func (m *Monitor) Alerts(ctx context.Context) []client.Alert {
 	return <-scanned
 }
 
-// RecentAlerts is like Alerts, but returns the last scan's alerts without waiting if that finished within recentFor.
-func (m *Monitor) RecentAlerts(ctx context.Context) []client.Alert {
-	if last := m.last.Load(); last != nil && time.Since(last.finished) < recentFor {
-		return last.alerts
-	}
-
-	return m.Alerts(ctx)
-}
-
 // Poll returns a recent scan for background work, or the zero Scan if ctx ends.
 func (m *Monitor) Poll(ctx context.Context) lifecycle.Scan { return m.scan(ctx, true) }
 
@@ -156,7 +144,7 @@ func (m *Monitor) scan(ctx context.Context, background bool) lifecycle.Scan {
 	withTimeout := context.WithTimeout
 	if now.Sub(m.finished) < TrafficWindow {
 		withTimeout = query.WithElasticTimeout
-		m.previous.Store(m.last.Load())
+		m.previous.Store(&finishedScan{alerts: m.latest.Alerts, finished: m.finished})
 		defer m.previous.Store(nil)
 	}
 
@@ -171,7 +159,6 @@ func (m *Monitor) scan(ctx context.Context, background bool) lifecycle.Scan {
 
 	m.latest, m.term = states.Step(seen, term.Blind(now), m.hold, now), term
 	m.finished, m.repeatable = time.Now(), background && time.Since(now) < cheapScan
-	m.last.Store(&finishedScan{alerts: m.latest.Alerts, finished: m.finished})
 
 	if !term.Started.IsZero() && term == m.ledger.Term() {
 		m.ledger.Record(m.latest, term.Leader)

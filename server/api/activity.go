@@ -64,7 +64,7 @@ func observeActivity(a *API, c *call, source spiffe.ID, scope explain.Scope) exp
 
 	// A scan is shared between requests, so it can outlast ctx. It has a timeout of its own.
 	scanned := make(chan []client.Alert, 1)
-	go func() { scanned <- a.cfg.Alerts.RecentAlerts(ctx) }()
+	go func() { scanned <- a.cfg.Alerts.Alerts(ctx) }()
 
 	select {
 	case active := <-scanned:

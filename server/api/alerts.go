@@ -23,8 +23,6 @@ import (
 type Alerts interface {
 	// Alerts returns the active alerts, most severe first. The slice must not be modified.
 	Alerts(ctx context.Context) []client.Alert
-	// RecentAlerts is like Alerts, but in a large mesh, the result may be as old as the leader's last scheduled scan.
-	RecentAlerts(ctx context.Context) []client.Alert
 	// Test sends an alert to each receiver of this server.
 	Test(ctx context.Context, who string) []client.Delivery
 }
@@ -34,17 +32,7 @@ const maxAlerts = 2000
 
 // alerts responds from this server's local state, because alerts matter most when there is no leader.
 func (a *API) alerts(c *call) (any, error) {
-	recent, err := boolParameter(c.URL.Query(), "recent")
-	if err != nil {
-		return nil, err
-	}
-
-	read := a.cfg.Alerts.Alerts
-	if recent {
-		read = a.cfg.Alerts.RecentAlerts
-	}
-
-	visible, grouped := visibleAlerts(a, c, read(c.Context()))
+	visible, grouped := visibleAlerts(a, c, a.cfg.Alerts.Alerts(c.Context()))
 	suggestNames(dangling.New(a.cfg.State.Snapshot(), a.cfg.Info.TrustDomain, c.who), visible)
 
 	out := client.Alerts{Alerts: visible}

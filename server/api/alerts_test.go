@@ -16,8 +16,6 @@ type standInAlerts struct{ worse []client.Alert }
 
 func (standInAlerts) Test(context.Context, string) []client.Delivery { return nil }
 
-func (s standInAlerts) RecentAlerts(ctx context.Context) []client.Alert { return s.Alerts(ctx) }
-
 func (s standInAlerts) Alerts(context.Context) []client.Alert {
 	return slices.Concat(s.worse, []client.Alert{
 		{ID: "server", Server: "s1"},

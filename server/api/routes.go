@@ -89,7 +89,6 @@ func (a *API) routes() []route {
 		// Each alert is visible to callers who may read its subject.
 		{http.MethodGet, "/v1/alerts", acl.Read, acl.Self, nil, a.alerts, operation{
 			summary: "List active alerts, most severe first", answer: client.Alerts{},
-			query: []parameter{{"recent", "In a large mesh, accept a scan that is up to 15 seconds old instead of starting one", boolean}},
 		}},
 		{http.MethodPost, "/v1/alerts/test", acl.Write, acl.Operator, nil, a.testAlerts, operation{
 			summary: "Send a test alert to each receiver", answer: client.Deliveries{}, errors: absent,

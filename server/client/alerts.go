@@ -64,11 +64,6 @@ func (c *Client) Alerts(ctx context.Context) (Alerts, error) {
 	return do[Alerts](ctx, c, http.MethodGet, "/v1/alerts", nil)
 }
 
-// RecentAlerts is like Alerts, but in a large mesh, it accepts a scan that is up to 15 seconds old instead of starting one.
-func (c *Client) RecentAlerts(ctx context.Context) (Alerts, error) {
-	return do[Alerts](ctx, c, http.MethodGet, "/v1/alerts?recent=true", nil)
-}
-
 // A Notice is the payload sent to a webhook. It lists the changes since the previous notice.
 type Notice struct {
 	TrustDomain string `json:"trust_domain"`

@@ -30,7 +30,7 @@ func meshReport(ctx context.Context, api *client.Client) (report, error) {
 	case err != nil:
 		if servers, failed := api.Members(ctx); failed == nil { // this works without a leader
 			r.found(diagnosis.Servers("", servers.Members))
-			r.addAlerts(r.readAlerts(ctx, api.Alerts)) // and so does this
+			r.addAlerts(r.readAlerts(ctx, api)) // and so does this
 		}
 		return r, err
 	default:
@@ -83,16 +83,16 @@ func meshReport(ctx context.Context, api *client.Client) (report, error) {
 	}
 	r.danglingReferences(ctx, api)
 	r.intentionDifferences(ctx, api)
-	r.addAlerts(r.readAlerts(ctx, api.Alerts))
+	r.addAlerts(r.readAlerts(ctx, api))
 	return r, nil
 }
 
 // readAlerts returns the active alerts, including acknowledged and silenced ones. If it can't read them, it says so in the report.
-func (r *report) readAlerts(ctx context.Context, read func(context.Context) (client.Alerts, error)) []client.Alert {
+func (r *report) readAlerts(ctx context.Context, api *client.Client) []client.Alert {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second) // alerts wait for unresponsive hosts
 	defer cancel()
 
-	all, err := read(ctx)
+	all, err := api.Alerts(ctx)
 	if err != nil {
 		r.addUnobserved(client.FactWarn, "cannot read the active alerts: %v", err)
 	}
@@ -242,7 +242,7 @@ func nodeReport(ctx context.Context, api *client.Client, name string) (report, e
 	if err != nil {
 		return r, err
 	}
-	r.addNodeAlerts(name, services, r.readAlerts(ctx, api.RecentAlerts))
+	r.addNodeAlerts(name, services, r.readAlerts(ctx, api))
 	return r, nil
 }
 
@@ -252,7 +252,7 @@ func (r *report) withRejectedHost(ctx context.Context, api *client.Client, node 
 		return err
 	}
 
-	for _, alert := range r.readAlerts(ctx, api.Alerts) {
+	for _, alert := range r.readAlerts(ctx, api) {
 		if alert.Node == node && (alert.Code == diagnosis.CodeHostRejected || alert.Code == diagnosis.CodeJoinRejected) {
 			return &client.Error{Code: client.CodeNotFound, Message: alert.Summary + ": " + alert.Cause, Next: alert.Remedy}
 		}

@@ -28,7 +28,7 @@ func TestNoProblemsRequiresNoAlerts(t *testing.T) {
 		{"! calls fail", client.VerdictBad, false, func(r *report) { r.addNodeAlerts("b", map[string]bool{"default/api": true}, alerts) }},
 		{"! active alerts elsewhere", client.VerdictGood, false, func(r *report) { r.addNodeAlerts("b", nil, alerts) }},
 		{"? alerts not read", client.VerdictNoEvidence, false, func(r *report) { r.Caveat = new(client.NoEvidence("alerts not read")) }},
-		{"? cannot read the active alerts", client.VerdictNoEvidence, false, func(r *report) { r.addAlerts(r.readAlerts(t.Context(), unreachable.Alerts)) }},
+		{"? cannot read the active alerts", client.VerdictNoEvidence, false, func(r *report) { r.addAlerts(r.readAlerts(t.Context(), unreachable)) }},
 	} {
 		var r report
 		r.add(client.FactOK, "node b connected")
