@@ -92,7 +92,7 @@ func commandRows() []row {
 		{do: ctl("check --local", ".").exits(0, 3), whole: true},
 		{do: ctl("proxy status", "."), whole: true},
 		{do: ctl("wait 9001", "")},
-		{do: ctl("alerts", ".").exits(0, 3)},
+		{do: ctl("alerts", ".").exits(0, 3), whole: true},
 		{do: ctl("alerts history --service $svc", ".")},
 		{do: ctl("alerts silence --node $node --for 1s --comment test", "$node")},
 		{setup: addSilence(), do: ctl("alerts silences", "$svc"), cleanup: deleteSilence()},

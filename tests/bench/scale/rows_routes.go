@@ -111,7 +111,7 @@ func routeRows() []row {
 		{do: api("GET /v1/nodes/measured/old-proxies", `\{`)},
 		{do: api("GET /v1/old-proxies", `\{`)},
 
-		{do: api("GET /v1/alerts", `\{`)},
+		{do: api("GET /v1/alerts", `\{`), whole: true},
 		{do: api("GET /v1/incidents?service=$svc", `\{`)},
 		{do: addSilence(), undo: deleteSilence()},
 		{setup: addSilence(), do: api("GET /v1/silences", "$silence"), cleanup: deleteSilence()},
