@@ -157,6 +157,8 @@ type group struct {
 	verdicts     map[memberKey]verdict // nil while the plan applies unchanged
 }
 
+func newGroup() *group { return &group{members: map[memberKey]*member{}, takenOver: map[string]bool{}} }
+
 // noteReturning records the instances that booted during a server outage and passed the agent's readiness probe. The plan gives them
 // a stale claim, but an endpoint in the serving tier.
 func (g *group) noteReturning(candidates []proxy.RoleCandidate) {

@@ -1,6 +1,7 @@
 package roles
 
 import (
+	"log/slog"
 	"slices"
 	"testing"
 
@@ -56,5 +57,33 @@ func TestProbesWithAHolderInAPeerMesh(t *testing.T) {
 		if keeps := cluster.RoleHolders["primary"]; serves != tc.serves || !slices.Equal(keeps, tc.keeps) {
 			t.Errorf("%s: %q serves and %q keep their sessions, want %q and %q", name, serves, keeps, tc.serves, tc.keeps)
 		}
+	}
+}
+
+// savedRecords is a Store that only loads.
+type savedRecords []Record
+
+func (s savedRecords) Load() ([]Record, error) { return s, nil }
+func (savedRecords) Save([]Record) error       { return nil }
+
+func TestTakeoverFromAPeerMeshAfterARestart(t *testing.T) {
+	t.Parallel()
+
+	replica := proxy.RoleMember{Node: "a", Instance: "db", Healthy: true}
+	saved := savedRecords{{Knowledge: Knowledge{Role: "primary", Healthy: true, Responded: true}, Planned: replica}}
+
+	tracker := Config{Log: slog.New(slog.DiscardHandler), Store: saved}.NewTracker()
+	tracker.Update(proxy.Config{Roles: &proxy.HostRoles{Offline: true}, Clusters: []proxy.Cluster{{Roles: &proxy.ClusterRoles{
+		Declared: traffic.Roles{{Name: "primary", Exclusive: true}}, Subset: "primary",
+		Candidates: []proxy.RoleCandidate{{
+			RoleMember: replica, Endpoint: proxy.Endpoint{Node: "a", Instance: "db"}, Subsets: map[string]string{"primary": "primary"},
+		}},
+		InPeers: proxy.PeerRoles{Claimed: []string{"primary"}, Sites: map[string]proxy.RoleSite{"primary": {Peer: "b", Role: "primary"}}},
+	}}}}, nil)
+
+	tracker.observe(tracker.groups[groupKey{}].members[keyOf(replica)], Claim{Role: "primary", Healthy: true, Rank: Current})
+
+	if cluster := tracker.Resolved().Clusters[0]; len(cluster.Endpoints) != 1 || len(cluster.Roles.InPeers.Sites) != 0 {
+		t.Errorf("got endpoints %v and peer sites %v, want only the promoted instance", cluster.Endpoints, cluster.Roles.InPeers.Sites)
 	}
 }

@@ -43,7 +43,7 @@ func (t *Tracker) load() {
 	for _, r := range records {
 		key := groupKey{r.Source, r.Service}
 		if t.groups[key] == nil {
-			t.groups[key] = &group{members: map[memberKey]*member{}}
+			t.groups[key] = newGroup()
 		}
 
 		t.groups[key].members[keyOf(r.Planned)] = &member{Knowledge: r.Knowledge, planned: r.Planned}

@@ -113,7 +113,7 @@ func (t *Tracker) Update(plan proxy.Config, leaves []*ca.Leaf) {
 // updateGroup gives a group, which may be nil, the instances of a new plan.
 func updateGroup(g *group, planned *proxy.ClusterRoles) *group {
 	if g == nil {
-		g = &group{takenOver: map[string]bool{}}
+		g = newGroup()
 	}
 
 	members := make(map[memberKey]*member, len(planned.Candidates))
