@@ -13,6 +13,10 @@ import (
 // metaJobVersion is the metadata key that holds the job version of a Nomad allocation.
 const metaJobVersion = "nomad_job_version"
 
+// maxStandbyBytes limits the JSON of Progress.Standbys, because a rollout can't finish unless its records fit in one
+// store transaction.
+const maxStandbyBytes = 192 << 10
+
 // retireLosers keeps traffic away from every version that a finished rollout has decided against.
 func (m *Machine) retireLosers(s Observation) {
 	m.LosersRetired = true
@@ -66,7 +70,8 @@ func (m *Machine) retire(v traffic.Version) {
 }
 
 // retireStandby retires a former stable version for as long as its current instances keep running. If it has none, any
-// later instance is a new deployment.
+// later instance is a new deployment. If it has too many to record, it isn't retired, because a new deployment of it
+// couldn't be recognized.
 func (m *Machine) retireStandby(v traffic.Version, s Observation) {
 	known := slices.ContainsFunc(m.Standbys, func(standby state.Standby) bool { return standby.Version.Equal(v) })
 	if known || slices.ContainsFunc(m.Retired, v.Equal) {
@@ -82,7 +87,9 @@ func (m *Machine) retireStandby(v traffic.Version, s Observation) {
 		}
 	}
 
-	if len(standby.Instances) > 0 {
+	encoded, _ := json.Marshal(append(slices.Clip(m.Standbys), standby)) // strings can always be encoded
+
+	if len(standby.Instances) > 0 && len(encoded) <= maxStandbyBytes {
 		if len(m.Standbys) >= maxVersions {
 			m.forgetRetired(m.Standbys[0].Version.Equal)
 		}
