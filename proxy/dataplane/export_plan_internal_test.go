@@ -13,23 +13,39 @@ import (
 // SnapshotPrinter describes the successive snapshots of one plane. It numbers stateful objects as it first sees them, so two planes have
 // equal descriptions only if they also keep and replace the same pools and states.
 type SnapshotPrinter struct {
-	ids    map[any]int
-	guards map[*upstreamRoute]*guard // as last seen
-	used   map[*endpoint]bool
-	lines  []string
+	ids   map[any]int
+	used  map[*endpoint]bool
+	last  *snapshot
+	lines []string // of last
 }
 
 // Describe returns the description of the current snapshot.
 func (sp *SnapshotPrinter) Describe(p *Plane) []string {
 	if sp.ids == nil {
-		sp.ids, sp.guards = map[any]int{}, map[*upstreamRoute]*guard{}
+		sp.ids = map[any]int{}
 	}
 
-	s := p.plan.current()
+	sp.last = p.plan.current()
+
+	return append([]string{fmt.Sprintln("graph", len(p.graph.units), len(p.graph.resources))}, sp.describe(sp.last)...)
+}
+
+// DescribeAgain returns the previous description of the last snapshot, and a new one. They differ if a later plan has modified it.
+func (sp *SnapshotPrinter) DescribeAgain() (before, after []string) {
+	if sp.last == nil {
+		return nil, nil
+	}
+
+	before = sp.lines
+
+	return before, sp.describe(sp.last)
+}
+
+func (sp *SnapshotPrinter) describe(s *snapshot) []string {
 	sp.used = map[*endpoint]bool{}
 	sp.lines = nil
 	sp.add(s.config.Position, s.roleHolders, s.nonMembers, len(s.apps), len(s.expiries), len(s.policies), len(s.leaves), s.tracer != nil)
-	sp.add("graph", len(p.graph.units), len(p.graph.resources))
+	sp.add(len(s.sockets), len(s.aliases), s.swappedPorts, s.trustEpoch, s.limits.IdleTimeout)
 
 	for _, name := range slices.Sorted(maps.Keys(s.clusters)) {
 		cluster := s.clusters[name]
@@ -42,11 +58,6 @@ func (sp *SnapshotPrinter) Describe(p *Plane) []string {
 
 	for _, name := range slices.Sorted(maps.Keys(routes)) {
 		route := routes[name]
-		if first, seen := sp.guards[route]; seen && first != route.guard {
-			sp.add(name, "was modified while in use")
-		}
-
-		sp.guards[route] = route.guard
 		sp.add(name, s.pending[name] != nil, route.guard != nil, route.others != nil, route.http || !route.httpUntil.IsZero()) // HTTP routes ignore httpUntil
 		sp.addRoute(s, route)
 		sp.addRoute(s, route.forHTTP)
@@ -146,7 +157,7 @@ func (sp *SnapshotPrinter) addDestination(s *snapshot, d *destination) {
 
 	for i, e := range d.endpoints {
 		sp.used[e] = true
-		sp.add(e.key.Key, e.key.serial, e.key.protocol, sp.id(e), sp.id(e.state), s.findEndpoint(e.key) == e, d.zones[i] != nil)
+		sp.add(e.key.Key, e.key.serial, e.key.roots, e.key.limits, e.key.ingress, e.key.protocol, sp.id(e), sp.id(e.state), s.findEndpoint(e.key) == e, d.zones[i] != nil)
 	}
 
 	if d.sessions != nil {

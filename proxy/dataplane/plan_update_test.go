@@ -216,6 +216,8 @@ func mutatePlan(r *rand.Rand, config, initial proxy.Config) proxy.Config {
 		func() { config.Position.Generation += "x" },
 		func() { config.Zone = pickOne(r, "", "a") },
 		func() { config.Bundle = pickOne(r, initial.Bundle, initial.Bundle.Revoke(ca.Hash{1}), ca.Bundle{}) },
+		func() { config.Leaving = pickOne(r, ca.Hash{}, ca.Hash{3}) },
+		func() { config.Limits.Fields = pickOne(r, 0, 200) },
 		func() { config.StaleCallers = pickOne(r, nil, []ca.Hash{{2}}) },
 		func() {
 			config.Inbounds = pickOne(r, nil, initial.Inbounds, initial.Inbounds, slices.Repeat(initial.Inbounds, 2))
@@ -322,6 +324,10 @@ func TestIncrementalPlansEqualFullRebuilds(t *testing.T) {
 
 				pipeline.apply(t, delta.Change{})
 				check.Must(reference.Apply(t.Context(), assembled, pipeline.keys, nil))
+			}
+
+			if before, after := incremental.DescribeAgain(); !slices.Equal(before, after) {
+				t.Fatalf("%s: the previous snapshot was modified:\n%s", at, cmp.Diff(before, after))
 			}
 
 			if want, got := rebuilt.Describe(reference), incremental.Describe(pipeline.plane); !slices.Equal(want, got) {
@@ -470,6 +476,32 @@ func TestSwappedListenersKeepTheirOwnRoutes(t *testing.T) {
 
 	if route, _ := dataplane.CompiledRoute(pipeline.plane, waiting.Name); route != nil {
 		t.Error("a listener that waits for its instances leads to the other listener's destination")
+	}
+}
+
+// A restarted proxy finds the authorizer in its first plan, which is compiled before the metrics know the trust domain.
+func TestFirstPlanLabelsAuthorizerCallsByService(t *testing.T) {
+	config := callersPlan(newAuthority(t, trustDomain).bundle(t), 1, 1, 1)
+	config.Policies[0].Admission.ExtAuthz = &traffic.ExtAuthz{Remote: traffic.Remote{Service: "default/t0", Port: "main"}}
+
+	registry := prometheus.NewRegistry()
+	plane := dataplane.New(dataplane.Config{Log: slog.New(slog.DiscardHandler), Registerer: registry})
+	check.Must(plane.Apply(t.Context(), config, nil, nil))
+
+	sources := map[string]bool{}
+
+	for _, family := range check.Must(registry.Gather()) {
+		for _, series := range family.GetMetric() {
+			for _, label := range series.GetLabel() {
+				if label.GetName() == "source" {
+					sources[label.GetValue()] = true
+				}
+			}
+		}
+	}
+
+	if want := map[string]bool{"default/c0": true}; !maps.Equal(sources, want) {
+		t.Errorf("source labels: got %v, want %v", sources, want)
 	}
 }
 

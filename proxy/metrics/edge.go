@@ -74,6 +74,9 @@ func (m *Metrics) Edge(key EdgeKey) *Edge {
 		return e
 	}
 	source, destination, direction := m.SourceLabel(key.Source), key.Destination.String(), string(key.Direction)
+	if key.Direction == flow.Outbound { // the source is local, even before the first plan has set the trust domain
+		source = ServiceLabel(key.Source)
+	}
 	if key.TrustDomain != "" {
 		destination = spiffe.Service(key.TrustDomain, key.Destination.Namespace, key.Destination.Name).String()
 	}
