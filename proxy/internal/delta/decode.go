@@ -3,9 +3,11 @@ package delta
 import (
 	"bytes"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"slices"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -74,13 +76,16 @@ func (p Plan) decodeChanges(parts Parts) (config proxy.Config, d *difference, ok
 	d.settings = position.Generation != p.Config.Position.Generation
 
 	if !advances || len(others)+len(drop) > 0 {
-		allPolicies := !samePolicyFields(p.Parts.head, parts.head)
-		if allPolicies {
+		policies, err := policiesChangedByHead(p.Parts.head, parts.head)
+		if err != nil {
+			return config, nil, false
+		}
+
+		if len(policies) > 0 {
 			d.kinds[proxy.PartPolicy] = true
 		}
 
-		var err error
-		if config, err = proxy.Assemble(withSettings(others, parts, allPolicies)); err != nil {
+		if config, err = proxy.Assemble(withSettings(others, parts, policies)); err != nil {
 			return config, nil, false
 		}
 
@@ -100,23 +105,40 @@ func (p Plan) decodeChanges(parts Parts) (config proxy.Config, d *difference, ok
 	return config, d, true
 }
 
-// samePolicyFields reports whether two heads agree on the members that proxy.Assemble copies into policies.
-func samePolicyFields(a, b proxy.Part) bool {
-	var first, second struct {
-		Callees   json.RawMessage `json:"callees"`
-		Observing json.RawMessage `json:"observing"`
+// policiesChangedByHead compares the members of two heads that proxy.Assemble copies into policies. It returns the part names of
+// the policies for which they differ.
+func policiesChangedByHead(a, b proxy.Part) (map[string]bool, error) {
+	type byService = map[catalog.Name]json.RawMessage
+
+	var before, after struct {
+		Callees   byService `json:"callees"`
+		Observing byService `json:"observing"`
 	}
 
-	if json.Unmarshal(a.JSON, &first) != nil || json.Unmarshal(b.JSON, &second) != nil {
-		return false
+	if err := errors.Join(json.Unmarshal(a.JSON, &before), json.Unmarshal(b.JSON, &after)); err != nil {
+		return nil, err
 	}
 
-	return bytes.Equal(first.Callees, second.Callees) && bytes.Equal(first.Observing, second.Observing)
+	changed := map[string]bool{}
+
+	for _, pair := range [][2]byService{{before.Callees, after.Callees}, {before.Observing, after.Observing}} {
+		for _, side := range pair {
+			for service := range side {
+				if !bytes.Equal(pair[0][service], pair[1][service]) {
+					changed[service.String()] = true
+				}
+			}
+		}
+	}
+
+	return changed, nil
 }
 
-// withSettings adds the parts that aren't list entries to changed, and optionally all policies.
-func withSettings(changed []proxy.Part, all Parts, policies bool) []proxy.Part {
-	required := func(part proxy.Part) bool { return !isListed(part.Kind) || policies && part.Kind == proxy.PartPolicy }
+// withSettings adds the parts that aren't list entries to changed, and the named policies.
+func withSettings(changed []proxy.Part, all Parts, policies map[string]bool) []proxy.Part {
+	required := func(part proxy.Part) bool {
+		return !isListed(part.Kind) || part.Kind == proxy.PartPolicy && policies[part.Name]
+	}
 	parts := append(slices.DeleteFunc(changed, required), all.head)
 
 	for _, e := range all.entries {
