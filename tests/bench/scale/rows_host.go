@@ -199,7 +199,8 @@ func dnsRows() []row {
 
 	return []row{
 		{
-			name: "first lookup in .consul on a host", target: consulRead,
+			// The response doesn't wait for the download, which lets the host resolve every name during an outage.
+			name: "first lookup in .consul on a host, and the catalog's download", target: consulRead, whole: true,
 			prepare: action((*world).startNewAgent), do: onNewAgent, undo: action((*world).removeNewAgent),
 			onConsul: &row{prepare: nextName, do: lookup{kind: dns.TypeA, name: "$unused.service.consul", want: simulatedHost}},
 		},

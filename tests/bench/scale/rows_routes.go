@@ -112,7 +112,7 @@ func routeRows() []row {
 		{do: api("GET /v1/old-proxies", `\{`)},
 
 		{do: api("GET /v1/alerts", `\{`), whole: true},
-		{do: api("GET /v1/incidents?service=$svc", `\{`)},
+		{do: api("GET /v1/incidents?service=$svc", `\{`), whole: true}, // any service's alert can be the cause
 		{do: addSilence(), undo: deleteSilence()},
 		{setup: addSilence(), do: api("GET /v1/silences", "$silence"), cleanup: deleteSilence()},
 		{prepare: addSilence(), do: deleteSilence()},
