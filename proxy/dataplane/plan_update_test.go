@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strconv"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
@@ -285,7 +286,12 @@ func mutatePlan(r *rand.Rand, config, initial proxy.Config) proxy.Config {
 	return config
 }
 
+// Snapshots contain deadlines, so both planes must see the same time.
 func TestIncrementalPlansEqualFullRebuilds(t *testing.T) {
+	synctest.Test(t, compareIncrementalPlans)
+}
+
+func compareIncrementalPlans(t *testing.T) {
 	authority := newAuthority(t, trustDomain)
 	initial := callersPlan(authority.bundle(t), 2, 3, 2)
 	scopes := map[delta.Scope]int{}
@@ -328,6 +334,12 @@ func TestIncrementalPlansEqualFullRebuilds(t *testing.T) {
 
 			if before, after := incremental.DescribeAgain(); !slices.Equal(before, after) {
 				t.Fatalf("%s: the previous snapshot was modified:\n%s", at, cmp.Diff(before, after))
+			}
+
+			if r.IntN(20) == 0 {
+				time.Sleep(3 * time.Second) // the second pause outlasts the wait for a repointed route
+				dataplane.SweepRecompiles(t.Context(), pipeline.plane, time.Now())
+				dataplane.SweepRecompiles(t.Context(), reference, time.Now())
 			}
 
 			if want, got := rebuilt.Describe(reference), incremental.Describe(pipeline.plane); !slices.Equal(want, got) {
