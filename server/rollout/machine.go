@@ -60,8 +60,8 @@ type Observation struct {
 	Instances []Instance
 	// Ports are the service's declared ports.
 	Ports []catalog.ServicePort
-	// Rebooting reports whether a node's instances may be missing only because it has shut down. It may be nil.
-	Rebooting func(node string) bool
+	// Rebooting lists the nodes whose instances may be missing only because the node has shut down.
+	Rebooting []string
 	// By is the acting user, if any. The remaining fields are for Tick.
 	By string
 	// Elapsed is the time since this leader's last check.

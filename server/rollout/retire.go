@@ -1,21 +1,21 @@
 package rollout
 
 import (
-	"crypto/sha256"
-	"encoding/hex"
+	"cmp"
 	"encoding/json"
 	"slices"
 
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/bloom"
 	"github.com/meshd/meshd/server/state"
 )
 
 // metaJobVersion is the metadata key that holds the job version of a Nomad allocation.
 const metaJobVersion = "nomad_job_version"
 
-// maxStandbyBytes limits the JSON of Progress.Standbys, because a rollout can't finish unless its records fit in one
-// store transaction.
-const maxStandbyBytes = 192 << 10
+// maxFilterBytes limits the total size of the filters in Progress.Standbys, because a rollout's records must fit in one
+// store transaction. In JSON, they are a third larger.
+const maxFilterBytes = 136 << 10
 
 // retireLosers keeps traffic away from every version that a finished rollout has decided against.
 func (m *Machine) retireLosers(s Observation) {
@@ -49,7 +49,9 @@ func (m *Machine) oldVersions(s Observation) []traffic.Version {
 	versions := slices.Clone(m.From)
 	if len(m.From) == 0 {
 		for _, i := range s.Instances {
-			versions = append(versions, versionOf(i.Meta, m.To))
+			if v := versionOf(i.Meta, m.To); !slices.ContainsFunc(versions, v.Equal) {
+				versions = append(versions, v)
+			}
 		}
 	}
 
@@ -70,32 +72,62 @@ func (m *Machine) retire(v traffic.Version) {
 }
 
 // retireStandby retires a former stable version for as long as its current instances keep running. If it has none, any
-// later instance is a new deployment. If it has too many to record, it isn't retired, because a new deployment of it
-// couldn't be recognized.
+// later instance is a new deployment.
 func (m *Machine) retireStandby(v traffic.Version, s Observation) {
 	known := slices.ContainsFunc(m.Standbys, func(standby state.Standby) bool { return standby.Version.Equal(v) })
 	if known || slices.ContainsFunc(m.Retired, v.Equal) {
 		return
 	}
 
-	standby := state.Standby{Version: v}
-	for _, i := range m.instancesOf(v, s) {
-		standby.Instances = append(standby.Instances, state.StandbyInstance{Node: i.Node, ID: i.ID, Meta: digest(i.Meta)})
+	instances := m.instancesOf(v, s)
+	if len(instances) == 0 {
+		return
+	}
 
-		if job := i.Meta[metaJobVersion]; job != "" && !slices.Contains(standby.JobVersions, job) {
-			standby.JobVersions = append(standby.JobVersions, job)
+	var nodes, ids, metas, jobs []string
+	for _, i := range instances {
+		nodes = append(nodes, i.Node)
+		ids = append(ids, i.idKey())
+		metas = append(metas, i.metaKey())
+
+		if job := i.Meta[metaJobVersion]; job != "" {
+			jobs = append(jobs, job)
 		}
 	}
 
-	encoded, _ := json.Marshal(append(slices.Clip(m.Standbys), standby)) // strings can always be encoded
+	if len(m.Standbys) >= maxVersions {
+		m.forgetRetired(m.Standbys[0].Version.Equal)
+	}
 
-	if len(standby.Instances) > 0 && len(encoded) <= maxStandbyBytes {
-		if len(m.Standbys) >= maxVersions {
-			m.forgetRetired(m.Standbys[0].Version.Equal)
-		}
+	m.retire(v)
+	m.Standbys = append(slices.Clone(m.Standbys), state.Standby{
+		Version: v,
+		Nodes:   bloom.New(nodes, maxFilterBytes),
+		IDs:     bloom.New(ids, maxFilterBytes),
+		Metas:   bloom.New(metas, maxFilterBytes),
+		Jobs:    bloom.New(jobs, maxFilterBytes),
+	})
+	shrinkToFit(m.Standbys)
+}
 
-		m.retire(v)
-		m.Standbys = append(slices.Clone(m.Standbys), standby)
+// shrinkToFit halves the largest filter until all of them fit in maxFilterBytes. A smaller filter is more likely to mistake
+// a new instance for an old one, which keeps its version retired. It never makes the opposite mistake.
+func shrinkToFit(standbys []state.Standby) {
+	var filters []*bloom.Filter
+	for n := range standbys {
+		standby := &standbys[n]
+		filters = append(filters, &standby.Nodes, &standby.IDs, &standby.Metas, &standby.Jobs)
+	}
+
+	total := 0
+	for _, f := range filters {
+		total += len(*f)
+	}
+
+	for total > maxFilterBytes {
+		largest := slices.MaxFunc(filters, func(a, b *bloom.Filter) int { return cmp.Compare(len(*a), len(*b)) })
+		*largest = largest.Fold()
+		total -= len(*largest)
 	}
 }
 
@@ -144,35 +176,26 @@ func (m *Machine) trackInstances(s Observation) {
 // trackStandby ends a former stable version's retirement if it has been deployed again.
 func (m *Machine) trackStandby(standby state.Standby, s Observation) {
 	version := standby.Version
+	current := m.instancesOf(version, s)
 
-	type instanceID struct{ node, id string }
-	current := map[instanceID]Instance{}
-	for _, i := range m.instancesOf(version, s) {
-		current[instanceID{i.Node, i.ID}] = i
-	}
-
-	var kept []state.StandbyInstance
-	updated := false
-
-	for _, was := range standby.Instances {
-		id := instanceID{was.Node, was.ID}
-		i, registered := current[id]
-		delete(current, id)
-
-		updated = updated || registered && digest(i.Meta) != was.Meta
-		if registered || s.Rebooting != nil && s.Rebooting(was.Node) {
-			kept = append(kept, was)
+	var kept []Instance
+	for _, i := range current {
+		switch {
+		case standby.Nodes.Has(i.Node) && standby.IDs.Has(i.idKey()):
+			kept = append(kept, i)
+		case standby.Jobs.Has(i.Meta[metaJobVersion]):
+			// Nomad keeps the job version when it reschedules an allocation, and changes it for a revert.
+		default:
+			m.forgetRetired(version.Equal)
+			return
 		}
 	}
 
-	// Nomad keeps the job version when it reschedules an allocation, and changes it for a revert. The replacement may only
-	// appear after the last instance is gone, so the record of a job's standby outlasts its instances.
-	deployed := len(kept) == 0 && len(standby.JobVersions) == 0
-	for _, i := range current {
-		deployed = deployed || !slices.Contains(standby.JobVersions, i.Meta[metaJobVersion])
-	}
+	standby = prune(standby, kept, s.Rebooting)
+	gone := len(standby.Nodes) == 0
 
-	if deployed {
+	// A rescheduled allocation may only appear after the last instance is gone, so a job's standby outlasts its instances.
+	if gone && len(standby.Jobs) == 0 {
 		m.forgetRetired(version.Equal)
 		return
 	}
@@ -180,29 +203,52 @@ func (m *Machine) trackStandby(standby state.Standby, s Observation) {
 	m.Standbys = slices.Clone(m.Standbys)
 	for n := range m.Standbys {
 		if m.Standbys[n].Version.Equal(version) {
-			m.Standbys[n].Instances = kept
+			m.Standbys[n] = standby
 		}
 	}
 
 	// Reverting a Nomad job updates the surviving allocations in place, but so does any other change to the job. It is a
 	// revert only for as long as no other version is deployed. The same goes for a new allocation with a known job version,
 	// because a purged job starts counting again.
-	updated = updated || len(current) > 0
+	updated := len(current) > len(kept) || slices.ContainsFunc(kept, func(i Instance) bool { return !standby.Metas.Has(i.metaKey()) })
 	replaced := slices.ContainsFunc(s.Instances, func(i Instance) bool {
 		return !i.Draining && !m.IsRetired(i.Meta) && (m.To.Has(i.Meta) || !version.Has(i.Meta))
 	})
 
 	switch retired := slices.ContainsFunc(m.Retired, version.Equal); {
-	case updated && !replaced, len(kept)+len(current) == 0:
+	case updated && !replaced, gone && len(current) == 0:
 		m.Retired = slices.DeleteFunc(slices.Clone(m.Retired), version.Equal)
 	case !retired:
 		m.retire(version)
 	}
 }
 
-func digest(meta map[string]string) string {
-	encoded, _ := json.Marshal(meta) // strings can always be encoded, and the keys are sorted
-	sum := sha256.Sum256(encoded)
+// prune removes the instances that are gone from a standby, so that their return counts as a deployment. kept are the ones
+// that are still registered. No filter grows.
+func prune(standby state.Standby, kept []Instance, rebooting []string) state.Standby {
+	var nodes, ids []string
+	for _, i := range kept {
+		nodes = append(nodes, i.Node)
+		ids = append(ids, i.idKey())
+	}
 
-	return hex.EncodeToString(sum[:8])
+	// A filter can't list the instances that a rebooting node will register again, so IDs has to wait for that node.
+	awaited := slices.DeleteFunc(slices.Clone(rebooting), func(node string) bool { return !standby.Nodes.Has(node) })
+	if len(awaited) == 0 {
+		standby.IDs = bloom.New(ids, len(standby.IDs))
+	}
+
+	standby.Nodes = bloom.New(append(nodes, awaited...), len(standby.Nodes))
+
+	return standby
+}
+
+// idKey returns the instance's key in Standby.IDs.
+func (i Instance) idKey() string { return i.Node + "/" + i.ID }
+
+// metaKey returns the instance's key in Standby.Metas.
+func (i Instance) metaKey() string {
+	encoded, _ := json.Marshal(i.Meta) // strings can always be encoded, and the keys are sorted
+
+	return string(encoded)
 }

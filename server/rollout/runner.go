@@ -83,6 +83,7 @@ func (r *Runner) Run(ctx context.Context) error {
 	var swept time.Time
 	for retry.Sleep(ctx, scanInterval) {
 		s := r.cfg.State.Snapshot()
+		rebooting := sync.OnceValue(func() []string { return rebootingNodes(s, time.Now()) })
 
 		// Finished rollouts need attention when the state changes. A periodic sweep retries failed writes.
 		sweep := time.Since(swept) >= saveInterval
@@ -96,7 +97,7 @@ func (r *Runner) Run(ctx context.Context) error {
 			case m.active():
 				start(state.Progresses.Path(service), func() { (&driver{Runner: r, service: service}).run(ctx) })
 			case m.tracksInstances() && (s != previous || sweep):
-				start(state.Progresses.Path(service), func() { (&driver{Runner: r, service: service}).trackFinished(ctx) })
+				start(state.Progresses.Path(service), func() { (&driver{Runner: r, service: service}).trackFinished(ctx, s, rebooting()) })
 			}
 		}
 		for service, rec := range state.Drills.All(s) {
@@ -225,16 +226,14 @@ func (d *driver) run(ctx context.Context) {
 }
 
 // trackFinished updates the retired versions of a finished rollout.
-func (d *driver) trackFinished(ctx context.Context) {
-	s, now := d.cfg.State.Snapshot(), time.Now()
-
+func (d *driver) trackFinished(ctx context.Context, s *state.Snapshot, rebooting []string) {
 	before, ok := Load(s, d.service)
 	if !ok {
 		return
 	}
 
 	d.machine, d.stored = before, d.records(s)
-	d.machine.trackInstances(Observation{Now: now, Instances: Instances(s, d.service), Rebooting: rebooting(s, now)})
+	d.machine.trackInstances(Observation{Now: time.Now(), Instances: Instances(s, d.service), Rebooting: rebooting})
 
 	if !reflect.DeepEqual(d.machine.Progress, before.Progress) {
 		d.save(ctx)
@@ -307,7 +306,9 @@ func (d *driver) look(ctx context.Context) (observed Observation) {
 		return e != nil && 2*len(e.By) >= d.cfg.CountCallers(d.service)
 	})
 	observed.Now = time.Now()
-	observed.Rebooting = rebooting(s, observed.Now)
+	if m.tracksInstances() {
+		observed.Rebooting = rebootingNodes(s, observed.Now)
+	}
 	observed.Elapsed, d.looked, d.metas = observed.Now.Sub(d.looked).Truncate(time.Millisecond), observed.Now, metas
 	return observed
 }

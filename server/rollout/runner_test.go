@@ -181,6 +181,14 @@ func TestLeaderTracksRetiredVersions(t *testing.T) {
 			t.Errorf("with only v1 left running, the alerts are %+v", alerts)
 		}
 
+		l.write(func(tx *state.Tx) error { return state.Leases.Put(tx, "v1", catalog.Lease{Goodbye: true}) })
+		remove("v1")
+		l.deploy("api", "v1")
+		<-time.After(time.Second)
+		if shift, _ := state.Shifts.Get(l.Snapshot(), api); len(shift.Value.Retired) == 0 {
+			t.Error("after its host reboots, v1 is no longer retired")
+		}
+
 		remove("v1")
 		l.deploy("api", "v1")
 		if shift, _ := state.Shifts.Get(l.Snapshot(), api); len(shift.Value.Retired) > 0 {

@@ -116,7 +116,10 @@ func (w *world) do(line string) (out []string) {
 			w.observed.Instances = append(w.observed.Instances, parseInstance(arg))
 		}
 	case "rebooting":
-		w.observed.Rebooting = func(string) bool { return rest == "yes" }
+		w.observed.Rebooting = nil
+		if rest == "yes" {
+			w.observed.Rebooting = []string{""} // the node of every instance
+		}
 	case "downgrade": // release 0.7.0 drops these fields when it saves a rollout
 		w.MustSeeErrors, w.LosersRetired, w.Retired, w.Standbys = false, false, nil, nil
 	case "retired":

@@ -33,17 +33,16 @@ func Save(tx *state.Tx, m Machine) error {
 	return cmp.Or(state.Progresses.Put(tx, m.Spec.Ref(), m.Progress), state.Shifts.Put(tx, m.Spec.Ref(), shift))
 }
 
-// rebooting returns a function for Observation.Rebooting.
-func rebooting(s *state.Snapshot, now time.Time) func(node string) bool {
-	return func(node string) bool {
-		if _, exists := state.Nodes.Get(s, node); !exists {
-			return false
-		}
-
+// rebootingNodes returns the nodes for Observation.Rebooting.
+func rebootingNodes(s *state.Snapshot, now time.Time) (nodes []string) {
+	for node := range state.Nodes.All(s) {
 		lease, connected := state.Leases.Get(s, node)
-
-		return !connected || lease.Value.Lost || lease.Value.Goodbye || now.Sub(lease.Value.Since) < bootGrace
+		if !connected || lease.Value.Lost || lease.Value.Goodbye || now.Sub(lease.Value.Since) < bootGrace {
+			nodes = append(nodes, node)
+		}
 	}
+
+	return nodes
 }
 
 // Instances returns a service's instances, without checking for ejections.

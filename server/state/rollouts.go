@@ -5,6 +5,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/bloom"
 	"github.com/meshd/meshd/proxy/flow"
 )
 
@@ -43,20 +44,16 @@ type Progress struct {
 }
 
 // A Standby is a former stable version, with the instances that it had when it was replaced. They distinguish a version
-// that was left running from one that is deployed again.
+// that was left running from one that is deployed again. They are stored as Bloom filters, so any number of them fits.
 type Standby struct {
-	Version   traffic.Version   `json:"version"`
-	Instances []StandbyInstance `json:"instances"`
-	// JobVersions are the Nomad job versions of those instances, if Nomad runs them.
-	JobVersions []string `json:"job_versions,omitempty"`
-}
-
-// A StandbyInstance is an instance of a Standby.
-type StandbyInstance struct {
-	Node string `json:"node"`
-	ID   string `json:"id"`
-	// Meta is a digest of the instance's metadata.
-	Meta string `json:"meta"`
+	Version traffic.Version `json:"version"`
+	// Nodes has the nodes of the remaining instances, and IDs has each of those instances as NODE/ID.
+	Nodes bloom.Filter `json:"nodes,omitempty"`
+	IDs   bloom.Filter `json:"ids,omitempty"`
+	// Metas has the original instances' metadata, as JSON.
+	Metas bloom.Filter `json:"metas,omitempty"`
+	// Jobs has the original instances' Nomad job versions. It is empty unless Nomad runs them.
+	Jobs bloom.Filter `json:"jobs,omitempty"`
 }
 
 // A Shift includes its rollout's phase, so that TrafficEdits records every phase change.
