@@ -143,6 +143,14 @@ func newWorld(t *testing.T) *world {
 // newWorldWith returns a world whose idle watches send heartbeats at an interval.
 func newWorldWith(t *testing.T, heartbeat time.Duration) *world {
 	t.Helper()
+	w := newWorldWithoutSockets(t, heartbeat)
+	w.url, w.local = serve(t, w.api.Handler(false)), serve(t, w.api.Handler(true))
+	return w
+}
+
+// newWorldWithoutSockets returns a world that can run in a synctest bubble. Call its handlers directly.
+func newWorldWithoutSockets(t *testing.T, heartbeat time.Duration) *world {
+	t.Helper()
 	log := slog.New(slog.DiscardHandler)
 	key := ca.GenerateClusterKey()
 	stored, err := builtin.Create(key, trustDomain, time.Now())
@@ -188,7 +196,6 @@ func newWorldWith(t *testing.T, heartbeat time.Duration) *world {
 		},
 		Audit: w.account, Now: w.now, Age: func() time.Duration { return time.Duration(w.age.Load()) },
 	})
-	w.url, w.local = serve(t, w.api.Handler(false)), serve(t, w.api.Handler(true))
 	return w
 }
 

@@ -6,8 +6,11 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"runtime"
+	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
@@ -20,7 +23,8 @@ type sizedRequest struct {
 	status             int
 }
 
-// allocated returns the bytes that the whole process allocates during a request.
+// allocated returns the bytes that the whole process allocates during a request. It needs a synctest bubble: on the real clock, the
+// analysis of a write's effect can exceed its time budget, and is then cut short, or continues during the next request.
 func (r sizedRequest) allocated(t *testing.T, handler http.Handler) uint64 {
 	t.Helper()
 
@@ -31,6 +35,7 @@ func (r sizedRequest) allocated(t *testing.T, handler http.Handler) uint64 {
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
 	handler.ServeHTTP(response, request)
+	synctest.Wait()
 	runtime.ReadMemStats(&after)
 
 	if response.Code != r.status {
@@ -64,7 +69,7 @@ func applySet(services int) sizedRequest {
 func meshOfSize(t *testing.T, services int) http.Handler {
 	t.Helper()
 
-	w := newWorld(t)
+	w := newWorldWithoutSockets(t, time.Hour)
 	handler := w.api.Handler(true)
 	applySet(services).allocated(t, handler)
 
@@ -129,17 +134,17 @@ func TestOneResourceCostsTheSameInALargeMesh(t *testing.T) {
 	}
 
 	costs := func(services int) []uint64 {
-		handler := meshOfSize(t, services)
-		least := make([]uint64, len(requests))
+		least := slices.Repeat([]uint64{math.MaxUint64}, len(requests))
 
-		for i := range least {
-			least[i] = math.MaxUint64
-		}
-		for range 3 { // the first round fills caches, and evicts old history
-			for i, r := range requests {
-				least[i] = min(least[i], r.allocated(t, handler))
+		synctest.Test(t, func(t *testing.T) {
+			handler := meshOfSize(t, services)
+
+			for range 3 { // the first round fills caches, and evicts old history
+				for i, r := range requests {
+					least[i] = min(least[i], r.allocated(t, handler))
+				}
 			}
-		}
+		})
 
 		return least
 	}
@@ -157,10 +162,12 @@ func TestSetsCostInProportionToTheirSize(t *testing.T) {
 	steps := []string{"apply", "apply again", "delete"}
 
 	costs := func(services int) (all []uint64) {
-		handler := newWorld(t).api.Handler(true)
-		for _, r := range []sizedRequest{applySet(services), applySet(services), {"DELETE", "/v1/sets/all?prune=true", "", 200}} {
-			all = append(all, r.allocated(t, handler))
-		}
+		synctest.Test(t, func(t *testing.T) {
+			handler := newWorldWithoutSockets(t, time.Hour).api.Handler(true)
+			for _, r := range []sizedRequest{applySet(services), applySet(services), {"DELETE", "/v1/sets/all?prune=true", "", 200}} {
+				all = append(all, r.allocated(t, handler))
+			}
+		})
 
 		return all
 	}
