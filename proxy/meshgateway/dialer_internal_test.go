@@ -15,7 +15,7 @@ func TestDialerBacksOffOnlyFromSilentAddress(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	start := time.Now()
+	start := d.heard
 	failuresUntil := func(from time.Time, elapsed time.Duration) (n int) {
 		for now := from; now.Sub(start) < elapsed; now = d.notBefore {
 			d.backOff(now)

@@ -184,11 +184,12 @@ func TestConnectWaitsForFullQueue(t *testing.T) {
 func TestConnectingToItselfIsRefused(t *testing.T) {
 	t.Parallel()
 
-	// With an address of its own, no other test competes for the port.
-	own := netip.MustParseAddrPort("127.59.10.4:61996")
+	loopback := netip.MustParseAddr("127.0.0.1")
+	socket := check.Must(sock.NewUnconnected(loopback))
+	check.NoError(t, socket.Bind(netip.AddrPortFrom(loopback, 0)))
 
-	socket := check.Must(sock.NewUnconnected(own.Addr()))
-	check.NoError(t, socket.Bind(own))
+	bound, _ := check.Must(unix.Getsockname(int(socket))).(*unix.SockaddrInet4)
+	own := netip.AddrPortFrom(loopback, uint16(bound.Port))
 
 	if _, err := socket.Connect(t.Context(), own, time.Now().Add(check.Timeout), probeConfig()); !errors.Is(err, unix.ECONNREFUSED) {
 		t.Errorf("got %v, want a refusal", err)

@@ -2,6 +2,7 @@ package consulapi
 
 import (
 	"context"
+	"fmt"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -30,11 +31,21 @@ func TestUnreachableQuarantinedNodesAreCritical(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	running.Go(func() { m.probeQuarantined(ctx) })
+	defer running.Wait()
+	defer stop()
 	<-changed
-	stop()
-	running.Wait()
-	l := m.list(&call{Request: httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil), who: &caller{}}, api, "")
-	if !l.nodes["down"].stale || l.nodes["up"].stale || l.nodes["connected"].stale || m.indexOf(api) == before {
-		t.Errorf("index %d, nodes %+v", m.indexOf(api), l.nodes)
-	}
+
+	// If the process stalls, the probe of "up" times out too, and the next round corrects that.
+	c := &call{Request: httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil), who: &caller{}}
+	check.Within(t, check.Timeout, "only the unreachable node is stale", func() string {
+		m.mu.RLock()
+		defer m.mu.RUnlock()
+
+		l := m.list(c, api, "")
+		if !l.nodes["down"].stale || l.nodes["up"].stale || l.nodes["connected"].stale || m.indexOf(api) == before {
+			return fmt.Sprintf("index %d, nodes %+v", m.indexOf(api), l.nodes)
+		}
+
+		return ""
+	})
 }
