@@ -476,6 +476,10 @@ func withoutService(config proxy.Config, name string) proxy.Config {
 }
 
 func TestSwappedListenersKeepTheirOwnRoutes(t *testing.T) {
+	synctest.Test(t, swapListeners)
+}
+
+func swapListeners(t *testing.T) {
 	authority := newAuthority(t, trustDomain)
 	config := withEndpoints(callersPlan(authority.bundle(t), 1, 2, 1), "t0", nil)
 	pipeline := planPipeline{plane: newUnstartedPlane(), keys: []*ca.Leaf{authority.leaf(t, service("c0"), time.Hour)}}
@@ -519,6 +523,10 @@ func TestFirstPlanLabelsAuthorizerCallsByService(t *testing.T) {
 
 // The feed sorts clusters by name, but the updater must not depend on that.
 func TestReorderedPlansEqualFullRebuilds(t *testing.T) {
+	synctest.Test(t, compareReorderedPlans)
+}
+
+func compareReorderedPlans(t *testing.T) {
 	var incremental, rebuilt dataplane.SnapshotPrinter
 
 	initial := callersPlan(newAuthority(t, trustDomain).bundle(t), 2, 3, 2)
