@@ -242,7 +242,13 @@ func Touched(s *state.Snapshot, changes []state.Change) map[catalog.Name]bool {
 					names[name] = true
 				}
 			}
-		} else if c.Kind == state.Peers.Kind() || c.Kind == state.Pairings.Kind() || (c.Kind == state.Labels.Kind() || c.Kind == state.Clusters.Kind()) && extends() {
+		} else if peer, ok := state.Pairings.Key(c); ok { // a peer mesh's role claims count only while its catalog is complete
+			for name, policy := range state.ServicePolicies.All(s) {
+				if slices.Contains(policy.Value.RolePeers, peer) {
+					names[name] = true
+				}
+			}
+		} else if c.Kind == state.Peers.Kind() || (c.Kind == state.Labels.Kind() || c.Kind == state.Clusters.Kind()) && extends() {
 			for _, name := range exported() {
 				names[name] = true
 			}

@@ -31,8 +31,13 @@ const (
 // returning returns the instances that only their own hosts have taken out of service, except those that shut down before cutoff.
 func returning(s *state.Snapshot, service catalog.Name, cutoff time.Time) (all []catalog.Instance) {
 	add := func(key catalog.InstanceKey) {
+		raw := state.Returning(s, key)
+		if raw == nil {
+			return
+		}
+
 		var instance catalog.Instance
-		if json.Unmarshal(state.Returning(s, key), &instance) == nil {
+		if json.Unmarshal(raw, &instance) == nil {
 			all = append(all, instance)
 		}
 	}

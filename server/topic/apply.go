@@ -56,6 +56,9 @@ func (t *Hub) rebuild(flip bool) {
 	t.adoptions.rebuild()
 	t.access.fillEgress()
 	t.fillPeering()
+	for gateway := range t.peering.exports {
+		t.peering.fillExports(gateway)
+	}
 	t.directory.fillAddresses()
 	t.trust.fillCA()
 	t.trust.fillBundles()

@@ -101,14 +101,11 @@ func (t *peerSets) fillExports(gateway catalog.Name) {
 	})
 }
 
-// fillPeering reconciles everything that depends on a peer mesh with the snapshot. mu is held.
+// fillPeering reconciles everything that depends on a peer mesh with the snapshot, except the exports. mu is held.
 func (t *Hub) fillPeering() {
 	t.peering.fillPeers()
 	for key := range t.peering.imports {
 		t.peering.fillImport(key)
-	}
-	for gateway := range t.peering.exports {
-		t.peering.fillExports(gateway)
 	}
 	for name := range t.services.endpoints {
 		t.services.syncRolePeers(name)
@@ -139,8 +136,7 @@ func (t *Hub) touchPeering(changes []state.Change) {
 	}
 	if all {
 		t.fillPeering()
-	}
-	if all || state.Peers.Len(t.snapshot) == 0 {
+	} else if state.Peers.Len(t.snapshot) == 0 {
 		return
 	}
 	touched := peering.Touched(t.snapshot, changes)
