@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"iter"
 	"maps"
-	"math"
 	"path/filepath"
 	"slices"
 	"sync"
@@ -82,10 +81,8 @@ func newAlerts(m *member) *alerts {
 		StartupTime: startupTime(hold),
 		State:       func() *state.Snapshot { return m.state.Snapshot() },
 		Hosts:       func() alert.Hosts { return m.agents.Load() },
-		Events: func(matches func(*client.TimelineEvent) bool) []client.TimelineEvent {
-			return m.timeline.List(math.MaxInt, matches).Events
-		},
-		Used: func(since time.Time) iter.Seq2[spiffe.ID, spiffe.ID] { return m.flows.Served(since) },
+		Events:      m.timeline.Matching,
+		Used:        func(since time.Time) iter.Seq2[spiffe.ID, spiffe.ID] { return m.flows.Served(since) },
 	}, a.inState, a.ofCapacity, a.ofServers, a.ofFleet, a.ofRejected, a.own, a.ofPeers), hold, a)
 	return a
 }

@@ -27,8 +27,8 @@ type Mesh struct {
 	StartupTime time.Duration
 	State       func() *state.Snapshot
 	Hosts       func() Hosts
-	// Events returns the matching events, newest first.
-	Events func(matches func(*client.TimelineEvent) bool) []client.TimelineEvent
+	// Events returns the matching events, newest first. The analyzer keeps them, but never modifies them.
+	Events func(matches func(*client.TimelineEvent) bool) []*client.TimelineEvent
 	// Used yields the source and destination of the calls that were served since a time.
 	Used func(since time.Time) iter.Seq2[spiffe.ID, spiffe.ID]
 }
@@ -183,7 +183,7 @@ func (a *analyzer) query(ctx context.Context, past *recollection, now time.Time)
 }
 
 // events returns the timeline's recent changes, deploys and instance health events, newest first.
-func (a *analyzer) events(now time.Time) []client.TimelineEvent {
+func (a *analyzer) events(now time.Time) []*client.TimelineEvent {
 	return a.mesh.Events(func(e *client.TimelineEvent) bool {
 		age := now.Sub(e.Time)
 

@@ -17,10 +17,10 @@ const (
 	changeAge = 15 * time.Minute
 )
 
-// A changeLog holds the recent changes to each service, newest first.
-type changeLog map[string][]client.TimelineEvent
+// A changeLog holds the recent changes to each service, newest first. It shares them with the timeline, so they are read-only.
+type changeLog map[string][]*client.TimelineEvent
 
-func newChangeLog(events []client.TimelineEvent) changeLog {
+func newChangeLog(events []*client.TimelineEvent) changeLog {
 	log := changeLog{}
 	for _, e := range events {
 		log[e.Service] = append(log[e.Service], e)
@@ -28,28 +28,28 @@ func newChangeLog(events []client.TimelineEvent) changeLog {
 	return log
 }
 
-func reroutes(e client.TimelineEvent) bool {
+func reroutes(e *client.TimelineEvent) bool {
 	return e.Resource == client.KindRoute || e.Resource == client.KindServicePolicy
 }
 
-func deploys(e client.TimelineEvent) bool { return e.Kind == client.TimelineRegistration }
+func deploys(e *client.TimelineEvent) bool { return e.Kind == client.TimelineRegistration }
 
 // find returns the service's newest matching change in a time range.
-func (l changeLog) find(service string, from, to time.Time, matches func(client.TimelineEvent) bool) (client.TimelineEvent, bool) {
-	i := slices.IndexFunc(l[service], func(e client.TimelineEvent) bool { return matches(e) && !e.Time.Before(from) && !e.Time.After(to) })
+func (l changeLog) find(service string, from, to time.Time, matches func(*client.TimelineEvent) bool) (client.TimelineEvent, bool) {
+	i := slices.IndexFunc(l[service], func(e *client.TimelineEvent) bool { return matches(e) && !e.Time.Before(from) && !e.Time.After(to) })
 	if i < 0 {
 		return client.TimelineEvent{}, false
 	}
-	return l[service][i], true
+	return *l[service][i], true
 }
 
 // mention returns a clause about a change just before the start of a problem, or "". Timing alone doesn't make a change the cause.
 func (l changeLog) mention(s *service, since time.Time) string {
-	e, ok := l.find(s.key, since.Add(-changeLead), since.Add(stepLength), func(e client.TimelineEvent) bool { return reroutes(e) || deploys(e) })
+	e, ok := l.find(s.key, since.Add(-changeLead), since.Add(stepLength), func(e *client.TimelineEvent) bool { return reroutes(e) || deploys(e) })
 	if !ok {
 		return ""
 	}
-	if reroutes(e) {
+	if reroutes(&e) {
 		return fmt.Sprintf("; this started right after its %s changed in revision %d", e.Resource, e.Revision)
 	}
 	return "; this started right after " + e.Summary

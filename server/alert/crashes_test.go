@@ -29,7 +29,7 @@ var instanceEvents = map[byte]client.TimelineEvent{
 func (s *simulation) addEvent(service, node, instance string, symbol byte) {
 	e := instanceEvents[symbol]
 	e.Time, e.Service, e.Node, e.Instance = time.Now(), "default/"+service, node, instance
-	s.events = slices.Insert(s.events, 0, e)
+	s.events = slices.Insert(s.events, 0, &e)
 }
 
 func TestCrashesAreCountedPerService(t *testing.T) {

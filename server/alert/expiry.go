@@ -25,7 +25,7 @@ func expiringIntentions(s *state.Snapshot, trustDomain string, changes changeLog
 	for key, one := range state.Intentions.All(s) {
 		current := one.Value.At(now)
 		if end := current.Expires; end != nil && end.After(now) && current.Action != intentions.Deny {
-			written, _ := changes.find(destinationOf(key), time.Time{}, *end, func(e client.TimelineEvent) bool { return e.Revision == one.Revision })
+			written, _ := changes.find(destinationOf(key), time.Time{}, *end, func(e *client.TimelineEvent) bool { return e.Revision == one.Revision })
 			if end.Sub(now) <= min(max(end.Sub(written.Time)/4, minNotice), maxNotice) {
 				soon[key] = current
 			}

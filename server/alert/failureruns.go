@@ -21,7 +21,7 @@ const (
 )
 
 // isFailure reports whether an event is an instance crashing or becoming critical while it was meant to serve.
-func isFailure(e client.TimelineEvent) bool {
+func isFailure(e *client.TimelineEvent) bool {
 	critical := e.Kind == client.TimelineHealth && e.Health == catalog.HealthCritical
 
 	return critical && !e.Drained && e.Detail != client.EventStarting
@@ -64,7 +64,7 @@ func (r *failureRun) isSidelined(s *state.Snapshot) bool {
 }
 
 // replacement returns the instance that took over from the one that failed last. events are sorted newest first.
-func (r *failureRun) replacement(s *state.Snapshot, events []client.TimelineEvent) (catalog.InstanceKey, bool) {
+func (r *failureRun) replacement(s *state.Snapshot, events []*client.TimelineEvent) (catalog.InstanceKey, bool) {
 	if _, registered := state.Instances.Get(s, r.latest()); registered {
 		return catalog.InstanceKey{}, false
 	}
@@ -80,7 +80,7 @@ func (r *failureRun) replacement(s *state.Snapshot, events []client.TimelineEven
 
 // failureRuns returns the latest runs in a service's events, which are sorted newest first. The crashes that platforms
 // report form one run, which comes first. A health check can see the same crashes, so the runs must not be added up.
-func failureRuns(service catalog.Name, events []client.TimelineEvent) []*failureRun {
+func failureRuns(service catalog.Name, events []*client.TimelineEvent) []*failureRun {
 	crashes := &failureRun{reported: true}
 	checks := checkFailures{instances: map[catalog.InstanceKey]*instanceHealth{}}
 
@@ -121,7 +121,7 @@ type instanceHealth struct {
 	down, recovered bool
 }
 
-func (c *checkFailures) observe(key catalog.InstanceKey, e client.TimelineEvent) {
+func (c *checkFailures) observe(key catalog.InstanceKey, e *client.TimelineEvent) {
 	instance := at(c.instances, key)
 
 	switch {

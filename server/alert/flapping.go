@@ -40,7 +40,7 @@ func flappingServices(s *state.Snapshot, changes changeLog, now time.Time) (all 
 }
 
 // flappingFinding describes a service's active runs of failures. The first one provides the text.
-func flappingFinding(s *state.Snapshot, name catalog.Name, runs []*failureRun, events []client.TimelineEvent) finding {
+func flappingFinding(s *state.Snapshot, name catalog.Name, runs []*failureRun, events []*client.TimelineEvent) finding {
 	var failed, replacements []catalog.InstanceKey
 
 	for _, run := range runs {

@@ -135,7 +135,7 @@ func (f *fleet) detector() alert.Detector {
 	return alert.Analyze(alert.Mesh{
 		TrustDomain: trustDomain, State: f.state.Snapshot,
 		Hosts:  func() alert.Hosts { return f.servers[0] },
-		Events: func(func(*client.TimelineEvent) bool) []client.TimelineEvent { return nil },
+		Events: func(func(*client.TimelineEvent) bool) []*client.TimelineEvent { return nil },
 		Used:   func(time.Time) iter.Seq2[spiffe.ID, spiffe.ID] { return maps.All(map[spiffe.ID]spiffe.ID{}) },
 	})
 }

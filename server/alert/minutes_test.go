@@ -275,7 +275,7 @@ func (m *randomMesh) record(r request, got response, side tally.Side) {
 
 // crash records that a service's instance on the first spare node has failed its health check.
 func (m *randomMesh) crash(service string, drained bool) {
-	m.events = slices.Insert(m.events, 0, client.TimelineEvent{
+	m.events = slices.Insert(m.events, 0, &client.TimelineEvent{
 		Time: time.Now(), Kind: client.TimelineHealth, Service: "default/" + service, Node: spareNodes[0], Instance: service,
 		Health: catalog.HealthCritical, Drained: drained,
 	})

@@ -69,7 +69,7 @@ func (r *recoveryTest) evidence(m *measure) float64 {
 
 // proven reports whether the run shows the end of a problem that started at onset. Every step since then was a chance
 // for a lucky run, unless this one starts with a change to the service.
-func (r *recoveryTest) proven(m *measure, changes []client.TimelineEvent, onset int64) bool {
+func (r *recoveryTest) proven(m *measure, changes []*client.TimelineEvent, onset int64) bool {
 	chances := leastChances + max(float64(r.RunStart-onset), 0)/trendStep.Seconds()
 	if changedSince(changes, time.Unix(r.RunStart, 0).Add(-recoveryTime)) {
 		chances = 1
@@ -85,8 +85,8 @@ func (r *recoveryTest) recovered() lifecycle.Observation {
 }
 
 // changedSince reports whether a service's events include a later deploy, or a later change to its routing.
-func changedSince(events []client.TimelineEvent, since time.Time) bool {
-	return slices.ContainsFunc(events, func(e client.TimelineEvent) bool {
+func changedSince(events []*client.TimelineEvent, since time.Time) bool {
+	return slices.ContainsFunc(events, func(e *client.TimelineEvent) bool {
 		return (reroutes(e) || deploys(e)) && !e.Time.Before(since)
 	})
 }
@@ -223,14 +223,14 @@ func (g *signal) instancesRecovered(in *inference, s *service) bool {
 }
 
 // verdict judges a trend, given its curve and its service's events. The evidence is Bad unless it has ended.
-func (t *trend) verdict(c curve, changes []client.TimelineEvent, now int64) lifecycle.Observation {
+func (t *trend) verdict(c curve, changes []*client.TimelineEvent, now int64) lifecycle.Observation {
 	test := recoveryTest{Usual: t.usualRate()}
 	for _, p := range c.after(t.onset) {
 		test.add(t.measure, p)
 	}
 
 	silence := now - t.lastCall
-	rerouted := slices.ContainsFunc(changes, func(e client.TimelineEvent) bool {
+	rerouted := slices.ContainsFunc(changes, func(e *client.TimelineEvent) bool {
 		return reroutes(e) && e.Time.Unix() >= t.lastBad.start
 	})
 

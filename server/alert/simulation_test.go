@@ -42,7 +42,7 @@ type simulation struct {
 	// rate is the number of calls per second on each edge.
 	rate    int
 	silent  map[string]bool
-	events  []client.TimelineEvent
+	events  []*client.TimelineEvent
 	rows    map[int64]tally.Table // by second
 	records []flow.Record
 	calls   map[string]int
@@ -168,7 +168,7 @@ func (s *simulation) deregister() {
 }
 
 func (s *simulation) changeRoute(service string) {
-	s.events = append(s.events, client.TimelineEvent{Time: time.Now(), Kind: client.TimelineApply, Resource: client.KindRoute, Service: "default/" + service, Revision: 77})
+	s.events = append(s.events, &client.TimelineEvent{Time: time.Now(), Kind: client.TimelineApply, Resource: client.KindRoute, Service: "default/" + service, Revision: 77})
 }
 
 // allow writes an intention, which expires unless life is 0.
@@ -178,7 +178,7 @@ func (s *simulation) allow(from, to string, life time.Duration) {
 		one.Expires = new(time.Now().Add(life))
 	}
 	put(s, state.Intentions, check.Must(one.Key()), one)
-	s.events = append(s.events, client.TimelineEvent{
+	s.events = append(s.events, &client.TimelineEvent{
 		Time: time.Now(), Kind: client.TimelineApply, Resource: client.KindIntention, Service: "default/" + to, Revision: s.state.Snapshot().Position().Revision,
 	})
 }
@@ -364,7 +364,7 @@ func (s *simulation) monitor() *alert.Monitor { return s.monitorWith(nil) }
 func (s *simulation) monitorWith(ledger alert.Ledger) *alert.Monitor {
 	return alert.NewMonitor(alert.Analyze(alert.Mesh{
 		TrustDomain: trustDomain, StartupTime: startupTime, State: s.state.Snapshot, Hosts: func() alert.Hosts { return s.hosts },
-		Events: func(func(*client.TimelineEvent) bool) []client.TimelineEvent { return s.events },
+		Events: func(func(*client.TimelineEvent) bool) []*client.TimelineEvent { return s.events },
 		Used: func(time.Time) iter.Seq2[spiffe.ID, spiffe.ID] {
 			return maps.All(map[spiffe.ID]spiffe.ID{id("cron"): id("db")})
 		},

@@ -31,7 +31,7 @@ func (u startup) explains(incident diagnosis.Incident) bool {
 
 	switch a := incident.Cause; a.Code {
 	case "node_never_joined":
-		return slices.ContainsFunc(u.changes[""], func(e client.TimelineEvent) bool {
+		return slices.ContainsFunc(u.changes[""], func(e *client.TimelineEvent) bool {
 			return e.Resource == client.KindNode && e.Name == a.Node && e.Time.After(u.cutoff)
 		})
 	case string(catalog.ProblemProxyDown):

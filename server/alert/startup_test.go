@@ -15,7 +15,7 @@ func register(service string) func(*simulation) { return registration(service, t
 
 func registration(service string, added bool) func(*simulation) {
 	return func(s *simulation) {
-		s.events = slices.Insert(s.events, 0, client.TimelineEvent{
+		s.events = slices.Insert(s.events, 0, &client.TimelineEvent{
 			Time: time.Now(), Kind: client.TimelineRegistration, Service: "default/" + service, Node: "vm-" + service, Added: added,
 		})
 	}
@@ -32,7 +32,7 @@ func TestFirstDeployment(t *testing.T) {
 	change := registration("db", false)
 	listen := both(set("db", fault{}), func(s *simulation) { s.setHealth("db", catalog.HealthPassing, "") })
 	exit := func(s *simulation) {
-		s.events = append(s.events, client.TimelineEvent{
+		s.events = append(s.events, &client.TimelineEvent{
 			Time: time.Now(), Kind: client.TimelineHealth, Service: "default/db", Node: "vm-db", Health: catalog.HealthCritical,
 		})
 	}

@@ -9,6 +9,7 @@ import (
 	"encoding/json"
 	"log/slog"
 	"maps"
+	"math"
 	"slices"
 	"strings"
 	"sync"
@@ -145,6 +146,25 @@ func (t *Timeline) after(seq uint64) []*entry {
 
 // List returns the newest events for which wanted returns true, up to limit. wanted must not modify them.
 func (t *Timeline) List(limit int, wanted func(*client.TimelineEvent) bool) client.Timeline {
+	shared, total := t.newest(limit, wanted)
+
+	copies := make([]client.TimelineEvent, len(shared))
+	for i, e := range shared {
+		copies[i] = *e
+	}
+
+	return client.Timeline{Events: copies, Total: total}
+}
+
+// Matching returns all events for which wanted returns true, newest first. Unlike List, it doesn't copy them, so neither
+// wanted nor the caller may modify them.
+func (t *Timeline) Matching(wanted func(*client.TimelineEvent) bool) []*client.TimelineEvent {
+	shared, _ := t.newest(math.MaxInt, wanted)
+	return shared
+}
+
+// newest returns up to limit of the wanted events, newest first, and how many there are in all.
+func (t *Timeline) newest(limit int, wanted func(*client.TimelineEvent) bool) ([]*client.TimelineEvent, int) {
 	t.mu.Lock()
 	entries, seq := t.entries, t.seq
 	t.mu.Unlock()
@@ -174,13 +194,13 @@ func (t *Timeline) List(limit int, wanted func(*client.TimelineEvent) bool) clie
 	}
 	slices.SortFunc(newest, newestFirst)
 
-	return client.Timeline{Events: events(newest[:min(len(newest), limit)]), Total: total}
+	return events(newest[:min(len(newest), limit)]), total
 }
 
-func events(entries []*entry) []client.TimelineEvent {
-	out := make([]client.TimelineEvent, len(entries))
+func events(entries []*entry) []*client.TimelineEvent {
+	out := make([]*client.TimelineEvent, len(entries))
 	for i, e := range entries {
-		out[i] = e.TimelineEvent
+		out[i] = &e.TimelineEvent
 	}
 	return out
 }

@@ -123,3 +123,23 @@ func TestEventsOfAQuietNamespaceAreKept(t *testing.T) {
 		t.Errorf("kept %+v", got)
 	}
 }
+
+// The alert analyzer reads thousands of events several times a second, and keeps them between scans.
+func TestMatchingSharesEvents(t *testing.T) {
+	t.Parallel()
+
+	events, now := timeline.New("", slog.New(slog.DiscardHandler)), time.Now()
+	events.Record(client.TimelineEvent{ID: "new", Kind: client.TimelineApply, Time: now})
+	events.Record(client.TimelineEvent{ID: "old", Kind: client.TimelineApply, Time: now.Add(-time.Minute)})
+	events.Record(client.TimelineEvent{ID: "other", Kind: client.TimelineHealth, Time: now})
+
+	applied := func(e *client.TimelineEvent) bool { return e.Kind == client.TimelineApply }
+
+	got := events.Matching(applied)
+	if len(got) != 2 || got[0].ID != "new" || got[1].ID != "old" {
+		t.Fatalf("got %v, want the events new and old", got)
+	}
+	if events.Matching(applied)[0] != got[0] {
+		t.Error("the events are copies")
+	}
+}
