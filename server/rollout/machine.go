@@ -60,6 +60,8 @@ type Observation struct {
 	Instances []Instance
 	// Ports are the service's declared ports.
 	Ports []catalog.ServicePort
+	// Offline lists the instances that are missing only because their node has shut down. Only Node, ID and Meta are set.
+	Offline []Instance
 	// Rebooting lists the nodes whose instances may be missing only because the node has shut down.
 	Rebooting []string
 	// By is the acting user, if any. The remaining fields are for Tick.

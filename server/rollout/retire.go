@@ -21,6 +21,9 @@ const maxFilterBytes = 136 << 10
 func (m *Machine) retireLosers(s Observation) {
 	m.LosersRetired = true
 
+	// An instance whose host is rebooting will register again, which must not count as a deployment.
+	instances := slices.Concat(s.Offline, s.Instances)
+
 	winners := m.From
 	if m.State == traffic.Done {
 		winners = []traffic.Version{m.To}
@@ -31,24 +34,24 @@ func (m *Machine) retireLosers(s Observation) {
 		m.reinstate(m.To)
 		m.retire(m.To)
 	} else {
-		for _, old := range m.oldVersions(s) {
-			m.retireStandby(old, s)
+		for _, old := range m.oldVersions(instances) {
+			m.retireStandby(old, instances)
 		}
 	}
 
 	// Without named winners, a rollback returns the traffic to all other versions.
 	for _, past := range m.Past {
 		if len(winners) > 0 && !overlaps(past, winners) {
-			m.retireStandby(past, s)
+			m.retireStandby(past, instances)
 		}
 	}
 }
 
 // oldVersions returns the versions that To replaces.
-func (m *Machine) oldVersions(s Observation) []traffic.Version {
+func (m *Machine) oldVersions(instances []Instance) []traffic.Version {
 	versions := slices.Clone(m.From)
 	if len(m.From) == 0 {
-		for _, i := range s.Instances {
+		for _, i := range instances {
 			if v := versionOf(i.Meta, m.To); !slices.ContainsFunc(versions, v.Equal) {
 				versions = append(versions, v)
 			}
@@ -73,13 +76,13 @@ func (m *Machine) retire(v traffic.Version) {
 
 // retireStandby retires a former stable version for as long as its current instances keep running. If it has none, any
 // later instance is a new deployment.
-func (m *Machine) retireStandby(v traffic.Version, s Observation) {
+func (m *Machine) retireStandby(v traffic.Version, all []Instance) {
 	known := slices.ContainsFunc(m.Standbys, func(standby state.Standby) bool { return standby.Version.Equal(v) })
 	if known || slices.ContainsFunc(m.Retired, v.Equal) {
 		return
 	}
 
-	instances := m.instancesOf(v, s)
+	instances := m.instancesOf(v, all)
 	if len(instances) == 0 {
 		return
 	}
@@ -132,8 +135,8 @@ func shrinkToFit(standbys []state.Standby) {
 }
 
 // instancesOf returns the instances of a version. As in routing, an instance that also matches To belongs only to To.
-func (m *Machine) instancesOf(v traffic.Version, s Observation) []Instance {
-	return slices.DeleteFunc(slices.Clone(s.Instances), func(i Instance) bool {
+func (m *Machine) instancesOf(v traffic.Version, all []Instance) []Instance {
+	return slices.DeleteFunc(slices.Clone(all), func(i Instance) bool {
 		return !v.Has(i.Meta) || m.To.Has(i.Meta) && !v.Equal(m.To)
 	})
 }
@@ -176,7 +179,7 @@ func (m *Machine) trackInstances(s Observation) {
 // trackStandby ends a former stable version's retirement if it has been deployed again.
 func (m *Machine) trackStandby(standby state.Standby, s Observation) {
 	version := standby.Version
-	current := m.instancesOf(version, s)
+	current := m.instancesOf(version, s.Instances)
 
 	var kept []Instance
 	for _, i := range current {

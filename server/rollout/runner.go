@@ -232,8 +232,13 @@ func (d *driver) trackFinished(ctx context.Context, s *state.Snapshot, rebooting
 		return
 	}
 
+	observed := Observation{Now: time.Now(), Instances: Instances(s, d.service), Rebooting: rebooting}
+	if !before.LosersRetired {
+		observed.Offline = Offline(s, d.service, observed.Now)
+	}
+
 	d.machine, d.stored = before, d.records(s)
-	d.machine.trackInstances(Observation{Now: time.Now(), Instances: Instances(s, d.service), Rebooting: rebooting})
+	d.machine.trackInstances(observed)
 
 	if !reflect.DeepEqual(d.machine.Progress, before.Progress) {
 		d.save(ctx)
@@ -306,6 +311,7 @@ func (d *driver) look(ctx context.Context) (observed Observation) {
 		return e != nil && 2*len(e.By) >= d.cfg.CountCallers(d.service)
 	})
 	observed.Now = time.Now()
+	observed.Offline = Offline(s, d.service, observed.Now)
 	if m.tracksInstances() {
 		observed.Rebooting = rebootingNodes(s, observed.Now)
 	}

@@ -197,6 +197,58 @@ func TestLeaderTracksRetiredVersions(t *testing.T) {
 	})
 }
 
+func TestHostIsDownWhenRolloutFinishes(t *testing.T) {
+	t.Parallel()
+
+	for name, c := range map[string]struct {
+		othersRunning bool // another host still runs v1
+		returnsEmpty  bool // the host first comes back without v1
+		retired       bool
+	}{
+		"one of the old version's hosts reboots": {othersRunning: true, retired: true},
+		"the old version's only host reboots":    {retired: true},
+		"the old version is deployed again":      {othersRunning: true, returnsEmpty: true},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			l := newLeader(t, func(*leader, *flow.Report) {})
+			key := catalog.InstanceKey{Service: api, Node: "v1", ID: "v1"}
+			old, _ := state.Instances.Get(l.Snapshot(), key)
+
+			if c.othersRunning {
+				other := old.Value
+				other.Node = "bystander"
+				l.write(func(tx *state.Tx) error { return state.Instances.Put(tx, other.Key(), other) })
+			}
+
+			l.change(func(m *rollout.Machine, s rollout.Observation) error {
+				return m.Apply(decode[traffic.Rollout](`to = { version = "v2" }; every = "5s"`), traffic.Specs{}, s)
+			})
+			l.write(func(tx *state.Tx) error {
+				state.Instances.Delete(tx, key)
+				state.Leases.Delete(tx, key.Node)
+				return state.OfflineInstances.Put(tx, key, state.OfflineInstance{Instance: old.Raw})
+			})
+			<-time.After(time.Minute)
+
+			if m, _ := rollout.Load(l.Snapshot(), api); m.State != traffic.Done {
+				t.Fatalf("%s: the rollout is %s, want it done", name, m.State)
+			}
+
+			if c.returnsEmpty {
+				l.write(func(tx *state.Tx) error { return state.Leases.Put(tx, key.Node, catalog.Lease{Since: time.Now()}) })
+				<-time.After(time.Minute)
+			}
+
+			l.deploy("api", "v1")
+			<-time.After(time.Minute)
+
+			if m, _ := rollout.Load(l.Snapshot(), api); m.IsRetired(old.Value.Meta) != c.retired {
+				t.Errorf("%s: the retired versions are %v, want v1 retired: %v", name, m.Retired, c.retired)
+			}
+		})
+	}
+}
+
 // TestDrillCountsEachSecondOnce, also while a host keeps it waiting.
 func TestDrillCountsEachSecondOnce(t *testing.T) {
 	t.Parallel()

@@ -36,13 +36,36 @@ func Save(tx *state.Tx, m Machine) error {
 // rebootingNodes returns the nodes for Observation.Rebooting.
 func rebootingNodes(s *state.Snapshot, now time.Time) (nodes []string) {
 	for node := range state.Nodes.All(s) {
-		lease, connected := state.Leases.Get(s, node)
-		if !connected || lease.Value.Lost || lease.Value.Goodbye || now.Sub(lease.Value.Since) < bootGrace {
+		if isRebooting(s, node, now) {
 			nodes = append(nodes, node)
 		}
 	}
 
 	return nodes
+}
+
+// isRebooting reports whether a node is down, or has connected too recently to have registered its instances.
+func isRebooting(s *state.Snapshot, node string, now time.Time) bool {
+	lease, connected := state.Leases.Get(s, node)
+
+	return !connected || lease.Value.Lost || lease.Value.Goodbye || now.Sub(lease.Value.Since) < bootGrace
+}
+
+// Offline returns a service's instances for Observation.Offline.
+func Offline(s *state.Snapshot, service catalog.Name, now time.Time) (all []Instance) {
+	for key := range state.OfflineOf(s, service) {
+		_, registered := state.Instances.Get(s, key)
+		_, nodeExists := state.Nodes.Get(s, key.Node)
+		if registered || !nodeExists || !isRebooting(s, key.Node, now) {
+			continue
+		}
+
+		if last, _ := state.LastRegistered(s, key); last.Err == nil && len(last.Value.Ports) > 0 {
+			all = append(all, Instance{Node: key.Node, ID: key.ID, Meta: last.Value.Meta})
+		}
+	}
+
+	return all
 }
 
 // Instances returns a service's instances, without checking for ejections.

@@ -39,9 +39,11 @@ func (t *Transaction) author() string { return cmp.Or(t.caller.Who.Title, t.call
 
 func (t *Transaction) observation(service catalog.Name) rollout.Observation {
 	declared, _ := state.Services.Get(t.tx, service) // a concurrent change to its ports must repeat the transaction
+	s, now := t.tx.Snapshot(), t.registry.cfg.Now()
 
 	return rollout.Observation{
-		Now: t.registry.cfg.Now(), By: t.author(), Instances: rollout.Instances(t.tx.Snapshot(), service), Ports: declared.Value.Ports,
+		Now: now, By: t.author(), Ports: declared.Value.Ports,
+		Instances: rollout.Instances(s, service), Offline: rollout.Offline(s, service, now),
 	}
 }
 
