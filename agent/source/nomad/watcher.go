@@ -128,7 +128,10 @@ func (w *Watcher) followAllocations(ctx context.Context) error {
 	node, index := "", uint64(0)
 	for ctx.Err() == nil {
 		api, err := w.cfg.api()
-		if err == nil && node == "" {
+		if err != nil {
+			return err
+		}
+		if node == "" {
 			node, err = w.node(ctx, api)
 		}
 		var all []allocation
@@ -184,13 +187,18 @@ func (w *Watcher) node(ctx context.Context, api source.API) (string, error) {
 
 // readChecks reads the results of Nomad's checks. Results that can't be read keep their previous values.
 func (w *Watcher) readChecks(ctx context.Context, all []allocation) {
+	api, err := w.cfg.api()
+	if err != nil {
+		w.update(ctx, func() { w.failed[1] = err })
+		return
+	}
+	defer api.Transport.CloseIdleConnections()
+
 	w.mu.Lock()
 	before := w.results
 	w.mu.Unlock()
 	results := map[string]map[string]checkResult{}
-	api, err := w.cfg.api()
-	defer api.Transport.CloseIdleConnections()
-	silent := err != nil
+	silent := false
 	for _, a := range all {
 		if results[a.ID] = before[a.ID]; silent || !a.checked() {
 			continue

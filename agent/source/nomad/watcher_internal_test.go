@@ -4,6 +4,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -38,5 +39,34 @@ func TestAClientThatShutsDownRemovesNothing(t *testing.T) {
 	w.allocations = []allocation{{ID: "running"}}
 	if err := w.followAllocations(t.Context()); err == nil || !strings.Contains(err.Error(), "shuts down") || len(w.allocations) != 1 {
 		t.Errorf("got %v and allocations %v", err, w.allocations)
+	}
+}
+
+// Credential files are renewed in place, so they can be missing, empty or mismatched at any time.
+func TestUnusableCredentialsKeepTheLastState(t *testing.T) {
+	missing := filepath.Join(t.TempDir(), "missing")
+
+	for setting, cfg := range map[string]Config{
+		"nomad.token_file":       {TokenFile: missing},
+		"nomad.ca_file":          {CAFile: missing},
+		"nomad.certificate_file": {CertificateFile: missing, KeyFile: missing},
+	} {
+		t.Run(setting, func(t *testing.T) {
+			w := New(cfg, nil, Connect{})
+			w.allocations = []allocation{{ID: "running"}}
+			w.results = map[string]map[string]checkResult{"running": {"1": {Status: "success"}}}
+
+			followErr := w.followAllocations(t.Context())
+			w.readChecks(t.Context(), w.allocations)
+
+			for _, err := range []error{followErr, w.failed[1]} {
+				if err == nil || !strings.Contains(err.Error(), setting) {
+					t.Errorf("got error %v, want one that names %s", err, setting)
+				}
+			}
+			if len(w.allocations) != 1 || w.results["running"]["1"].Status != "success" {
+				t.Errorf("got allocations %v and results %v, want them unchanged", w.allocations, w.results)
+			}
+		})
 	}
 }
