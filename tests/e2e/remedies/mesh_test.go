@@ -4,9 +4,11 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -136,6 +138,21 @@ func (s *scenario) start(names []string) {
 		}
 		s.Check(log.Close())
 	}
+}
+
+// logTails returns the last lines of each program's log, which is deleted when the scenario ends.
+func (s *scenario) logTails() string {
+	const maxLines = 20
+
+	var tails strings.Builder
+
+	for _, name := range slices.Sorted(maps.Keys(s.machines)) {
+		log, _ := os.ReadFile(s.MkAbs(name + ".log")) // a scenario may have removed it
+		lines := slices.Collect(strings.Lines(string(log)))
+		fmt.Fprintf(&tails, "==> %s.log <==\n%s", name, strings.Join(lines[max(len(lines)-maxLines, 0):], ""))
+	}
+
+	return tails.String()
 }
 
 // signal sends KILL, TERM, STOP or CONT to programs: signal SIGNAL NAME...

@@ -67,6 +67,10 @@ type scenarioKey struct{}
 func runScenarios(t *testing.T, p testscript.Params, extra ...map[string]step) {
 	t.Helper()
 	bin, library := install(t), string(check.Must(os.ReadFile("testdata/library.sh")))
+
+	// Scan the source now. In the first advice step, that could take so long that the problem expires.
+	inventory()
+
 	p.ContinueOnError = *keepGoing
 	p.Setup = func(env *testscript.Env) error {
 		sockets, err := os.MkdirTemp("", "rem") //nolint:usetesting // the path of a socket must be short
@@ -203,7 +207,7 @@ func (s *scenario) poll(args []string, want string, accept func(result) bool) re
 			return r
 		}
 		if late {
-			s.Fatalf("want %s, got exit code %d:\n%s", want, r.code, r.output)
+			s.Fatalf("want %s, got exit code %d:\n%s\n%s", want, r.code, r.output, s.logTails())
 		}
 	}
 }

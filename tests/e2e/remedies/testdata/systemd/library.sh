@@ -104,7 +104,6 @@ slow_boot() (
 	state=$(sed '1d; s/"boot":"/&earlier-/' $file)
 	printf 'meshd-sha256:%s\n%s' "$(printf %s "$state" | sha256sum | cut -d' ' -f1)" "$state" >$file
 
-	rm -rf /run/load-rules /etc/systemd/system/meshd-capture.service.d
 	override meshd-capture Unit JobRunningTimeoutSec=100ms
 	override meshd-capture Service 'ExecStartPre=sh -c "until [ -e /run/load-rules ]; do sleep 0.1; done"'
 	systemctl start --no-block meshd-capture "$1"
@@ -112,5 +111,9 @@ slow_boot() (
 	timeout 60 sh -c "until ss -Hltn sport = :$2 | grep -q . || ps -C meshctl -o etimes= | grep -q '[2-9]'; do sleep 0.1; done"
 	touch /run/load-rules
 	timeout 60 sh -c 'until systemctl is-active --quiet meshd-capture; do sleep 0.1; done'
+
+	# The short timeout would also apply to the next stop job.
+	rm -r /run/load-rules /etc/systemd/system/meshd-capture.service.d
+	systemctl daemon-reload
 	systemctl start meshd-agent "$1"
 )
