@@ -51,10 +51,12 @@ func TestMove(t *testing.T) {
 	time.Sleep(check.Size(3*time.Second, 15*time.Second))
 	m.load.await(t, "local calls continue while the link is cut", "cart a", "http a", "grpc a", "tcp a")
 	m.a.Heal()
+	m.shift(50)
 
-	for _, percent := range []int{50, 100, 0} {
-		m.shift(percent)
-	}
+	// A handshake that the cut interrupted can time out after the link is back. Its calls need site a to fall back on.
+	m.load.awaitCallsInProgress()
+	m.shift(100)
+	m.shift(0)
 
 	total, failures := m.load.stop()
 	if len(failures) > 0 {
@@ -250,6 +252,8 @@ type load struct {
 	// recent counts the calls that started after the last reset.
 	recent, failures map[string]int
 	total            int
+	// batch holds the unfinished calls that started after the last awaitCallsInProgress.
+	batch *sync.WaitGroup
 }
 
 // startLoad starts a load. Each kind of call returns the site that served it, or else its error.
@@ -257,7 +261,7 @@ func startLoad(t *testing.T, kinds map[string]func() string) *load {
 	t.Helper()
 
 	ctx, cancel := context.WithCancel(t.Context())
-	l := &load{cancel: cancel, recent: map[string]int{}, failures: map[string]int{}}
+	l := &load{cancel: cancel, recent: map[string]int{}, failures: map[string]int{}, batch: new(sync.WaitGroup)}
 	t.Cleanup(func() { l.stop() })
 
 	for kind, call := range kinds {
@@ -274,8 +278,11 @@ func startLoad(t *testing.T, kinds map[string]func() string) *load {
 
 func (l *load) run(kind string, call func() string) {
 	l.mu.Lock()
-	recent := l.recent
+	recent, batch := l.recent, l.batch
+	batch.Add(1)
 	l.mu.Unlock()
+
+	defer batch.Done()
 
 	result := call()
 
@@ -287,7 +294,7 @@ func (l *load) run(kind string, call func() string) {
 	if result == string(siteA) || result == string(siteB) {
 		recent[kind+" "+result]++
 	} else {
-		l.failures[kind+" "+result]++
+		l.failures[fmt.Sprint(kind, " at ", time.Now().Format(time.TimeOnly), " ", result)]++
 	}
 }
 
@@ -324,6 +331,16 @@ func (l *load) await(t *testing.T, what string, results ...string) map[string]in
 	})
 
 	return counts()
+}
+
+// awaitCallsInProgress waits for the calls that have already started, while the load continues.
+func (l *load) awaitCallsInProgress() {
+	l.mu.Lock()
+	batch := l.batch
+	l.batch = new(sync.WaitGroup)
+	l.mu.Unlock()
+
+	batch.Wait()
 }
 
 // stop waits for the calls in progress.
