@@ -77,7 +77,7 @@ func (a *analyzer) scan(ctx context.Context, states lifecycle.Table, now time.Ti
 
 	seen, alerts := a.judge(findings, past, now)
 
-	deployment := startup{state: s, graph: a.latest.graph, changes: changes, cutoff: now.Add(-a.mesh.StartupTime)}
+	deployment := newStartup(s, a.latest.graph, changes, now.Add(-a.mesh.StartupTime))
 	for _, incident := range diagnosis.Incidents(alerts) {
 		before := states[incident.Cause.ID]
 		starting := (!before.Active || before.Starting && before.Steady.After(deployment.cutoff)) && deployment.explains(incident)

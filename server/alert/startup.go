@@ -21,6 +21,19 @@ type startup struct {
 	changes changeLog
 	// cutoff is the time after which a host or an instance counts as new.
 	cutoff time.Time
+	// newNodes holds the nodes that were created or changed after the cutoff.
+	newNodes map[string]bool
+}
+
+func newStartup(s *state.Snapshot, graph *callGraph, changes changeLog, cutoff time.Time) startup {
+	newNodes := map[string]bool{}
+	for _, e := range changes[""] {
+		if e.Resource == client.KindNode && e.Time.After(cutoff) {
+			newNodes[e.Name] = true
+		}
+	}
+
+	return startup{state: s, graph: graph, changes: changes, cutoff: cutoff, newNodes: newNodes}
 }
 
 // explains reports whether an incident is about something new that hasn't worked yet.
@@ -31,9 +44,7 @@ func (u startup) explains(incident diagnosis.Incident) bool {
 
 	switch a := incident.Cause; a.Code {
 	case "node_never_joined":
-		return slices.ContainsFunc(u.changes[""], func(e *client.TimelineEvent) bool {
-			return e.Resource == client.KindNode && e.Name == a.Node && e.Time.After(u.cutoff)
-		})
+		return u.newNodes[a.Node]
 	case string(catalog.ProblemProxyDown):
 		return u.justJoined(a.Node)
 	case "service_down", "service_degraded":

@@ -27,6 +27,18 @@ func joinWithoutProxy(s *simulation) {
 	s.faults["db"] = fault{reason: "no-healthy-instance"}
 }
 
+func nodeCreated(name string, at time.Time) *client.TimelineEvent {
+	return &client.TimelineEvent{Time: at, Kind: client.TimelineApply, Resource: client.KindNode, Name: name}
+}
+
+// createNode adds a node without a host. The timeline dates its creation age ago.
+func createNode(name string, age time.Duration) func(*simulation) {
+	return func(s *simulation) {
+		put(s, state.Nodes, name, catalog.Node{Name: name})
+		s.events = slices.Insert(s.events, 0, nodeCreated(name, time.Now().Add(-age)))
+	}
+}
+
 func TestFirstDeployment(t *testing.T) {
 	notListening := both(register("db"), crash("db"))
 	change := registration("db", false)
@@ -53,6 +65,12 @@ func TestFirstDeployment(t *testing.T) {
 		"an old instance is replaced":  {0, script{0: both(change, notListening)}, "service_down/db", "service_down/db"},
 		"a new instance is changed":    {events: script{0: notListening, 5: change, 32: listen}},
 		"a redeploy breaks a service":  {-60, script{0: notListening}, "service_down/db", "service_down/db"},
+
+		"a new node never joins": {events: script{0: createNode("vm-new", 0)}, late: "node_never_joined/vm-new"},
+		"an old node never joins": {
+			events: script{0: createNode("vm-old", startupTime), 20: createNode("vm-new", 0)},
+			early:  "node_never_joined/vm-old", late: "node_never_joined/vm-old",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
