@@ -16,9 +16,17 @@ import (
 // Unknown stands for a fact that can't be found out.
 const Unknown = "unknown"
 
-// CPUs returns the number and the model of the CPUs.
+// CPUs returns the number and the model of the CPUs. Hypervisors give several generations the same name,
+// so it adds the family and model numbers where the architecture has them.
 func CPUs() string {
-	return fmt.Sprintf("%d × %s", runtime.NumCPU(), procLine("/proc/cpuinfo", "model name", "unknown CPU"))
+	const cpuinfo = "/proc/cpuinfo"
+
+	cpus := fmt.Sprintf("%d × %s", runtime.NumCPU(), procLine(cpuinfo, "model name", "unknown CPU"))
+	if family := procLine(cpuinfo, "cpu family", ""); family != "" {
+		cpus += fmt.Sprintf(" (family %s, model %s)", family, procLine(cpuinfo, "model", Unknown))
+	}
+
+	return cpus
 }
 
 // Memory returns the size of the memory, such as "23.5 GiB".
