@@ -25,6 +25,8 @@ const (
 	scanPoll = 100 * time.Millisecond
 	// longScan is how long a server waits for a running scan before it responds with the previous scan's alerts.
 	longScan = 9 * time.Second
+	// maxScanWait ends a measurement on a machine that is so slow that one scan follows another without a pause.
+	maxScanWait = 2 * time.Minute
 )
 
 // fleetOptions are the flags of the benchmarks with a busy fleet.
@@ -246,13 +248,15 @@ func (m *scanMeter) warmUp(ctx context.Context) error {
 
 // awaitAlerts returns the alerts once no scan is running.
 func (m *scanMeter) awaitAlerts(ctx context.Context) (client.Alerts, error) {
-	for {
+	for deadline := time.Now().Add(maxScanWait); time.Now().Before(deadline); {
 		asked := time.Now()
 		list, err := m.api.Alerts(ctx)
 		if err != nil || time.Since(asked) < longScan {
 			return list, err
 		}
 	}
+
+	return client.Alerts{}, fmt.Errorf("the server has been scanning for %s; use a faster machine, or a lower -fleet-hosts", maxScanWait)
 }
 
 // next measures the next scan. It requests one as soon as it is due, as an open web UI does.
