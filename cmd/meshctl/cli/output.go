@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"reflect"
 	"slices"
 	"strings"
 	"time"
@@ -52,6 +53,11 @@ func (a *App) Human() bool { return a.Format == "table" || a.Format == "wide" }
 func (a *App) Show(t Table, value any) error {
 	switch a.Format {
 	case "json":
+		// A nil slice would be printed as null, which scripts can't iterate over.
+		if list := reflect.ValueOf(value); list.Kind() == reflect.Slice && list.Len() == 0 {
+			value = []any{}
+		}
+
 		return encode(a.Out, value, "  ")
 	case "yaml":
 		data, err := manifest.YAML(value)
