@@ -249,11 +249,10 @@ func (m *upgradeMesh) enforce(t *testing.T) {
 	if len(serials) == 0 {
 		t.Fatalf("replica has no certificate:\n%s", leaves)
 	}
-	revoked := time.Now()
 	for _, serial := range serials {
 		m.backend.Must("meshctl ca revoke leaf " + serial)
 	}
-	m.wantClosed(t, "replication", "the revocation", revoked)
+	m.wantClosed(t, "replication", "the revocation", time.Now())
 
 	m.backend.Must("meshctl intention allow app chat --replace --for 5s")
 
