@@ -122,11 +122,8 @@ func delay(roundTrip time.Duration) injector {
 
 func throttle(rate string) injector {
 	return func(tr *trial) func() {
-		tr.Throttle(tr.destination, rate)
-		return func() {
-			statistics := tr.destination.Run("tc", "-s", "qdisc", "show", "dev", "eth0")
-			tr.prove("packets queue", !strings.Contains(statistics, "overlimits 0 "))
-		}
+		toCaller, toDestination := tr.Throttle(tr.caller, rate), tr.Throttle(tr.destination, rate)
+		return func() { tr.prove("packets queue", toCaller() && toDestination()) }
 	}
 }
 

@@ -67,9 +67,29 @@ func (n *Network) nft(t *testing.T, rules string) {
 // spells it, such as 1mbit.
 func (n *Network) Limit(t *testing.T, h *Host, rate string) {
 	t.Helper()
-	bucket := []string{"root", "tbf", "rate", rate, "burst", "16kb", "latency", "300ms"}
-	run(t, "tc", append([]string{"-n", h.Namespace, "qdisc", "replace", "dev", "eth0"}, bucket...)...)
-	run(t, "tc", append(n.on("qdisc", "replace", "dev", h.Port), bucket...)...)
+	run(t, "tc", append([]string{"-n", h.Namespace, "qdisc", "replace", "dev", "eth0"}, tokenBucket(rate)...)...)
+	n.LimitInbound(t, h, rate)
+}
+
+// LimitInbound limits only the traffic to the host. The result reports whether any packet has had to wait.
+//
+// The queue is on the bridge, so no sender sees its drops. Linux abandons handshakes and connections
+// within seconds if the sender's own queue drops their packets.
+func (n *Network) LimitInbound(t *testing.T, h *Host, rate string) (queued func() bool) {
+	t.Helper()
+	run(t, "tc", append(n.on("qdisc", "replace", "dev", h.Port), tokenBucket(rate)...)...)
+
+	return func() bool {
+		statistics, err := exec.Command("tc", n.on("-s", "qdisc", "show", "dev", h.Port)...).CombinedOutput()
+		if err != nil {
+			t.Fatalf("tc: %v\n%s", err, statistics)
+		}
+		return !strings.Contains(string(statistics), "overlimits 0 ")
+	}
+}
+
+func tokenBucket(rate string) []string {
+	return []string{"root", "tbf", "rate", rate, "burst", "16kb", "latency", "300ms"}
 }
 
 // Unlimit ends what Limit did.

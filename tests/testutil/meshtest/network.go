@@ -61,10 +61,10 @@ func (m *Mesh) Delay(a, b *Host, roundTrip time.Duration) {
 	b.Run("ip", "route", "replace", a.Machine.Address, "dev", "wan", "src", b.Machine.Address)
 }
 
-// Throttle limits a host's bandwidth in each direction to a rate such as "8mbit". It lasts until the
-// test ends, and needs namespaces.
-func (m *Mesh) Throttle(host *Host, rate string) {
+// Throttle limits the traffic to a host to a rate such as "8mbit". It lasts until the test ends, and
+// needs namespaces. The result reports whether any packet has had to wait.
+func (m *Mesh) Throttle(host *Host, rate string) (queued func() bool) {
 	m.t.Helper()
 	m.requireNamespaces()
-	m.network.Limit(m.t, host.Machine, rate)
+	return m.network.LimitInbound(m.t, host.Machine, rate)
 }
