@@ -249,10 +249,11 @@ func (m *upgradeMesh) enforce(t *testing.T) {
 	if len(serials) == 0 {
 		t.Fatalf("replica has no certificate:\n%s", leaves)
 	}
+	revoked := time.Now()
 	for _, serial := range serials {
 		m.backend.Must("meshctl ca revoke leaf " + serial)
 	}
-	m.wantClosed(t, "replication", "the revocation", time.Now())
+	m.wantClosed(t, "replication", "the revocation", revoked)
 
 	m.backend.Must("meshctl intention allow app chat --replace --for 5s")
 
