@@ -104,9 +104,6 @@ func compareWithRelease(t *testing.T, f fault, old programs.Release) {
 		mixed := f
 		mixed.site.caller.Proxy = caller
 		mixed.site.destination.Proxy = destination
-		if caller.Version == old.Version {
-			mixed.loses = lossAtAnyTime
-		}
 
 		trials.Go(func() error {
 			t.Run(old.Version+" "+name, func(t *testing.T) { *results = runTrial(t, mixed).mesh.outcomes() })

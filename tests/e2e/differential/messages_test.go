@@ -52,10 +52,8 @@ type loss struct {
 var (
 	// lossInFlight is for faults that cut open connections, whether or not they use the mesh.
 	lossInFlight = loss{senders: []phase{before}, unnoticed: true}
-	// lossUntilHealed is for proxies that crash, and for a release's proxy at the destination.
+	// lossUntilHealed is for proxies that crash, and for releases that don't hold messages.
 	lossUntilHealed = loss{senders: []phase{before, during}, uncounted: true}
-	// lossAtAnyTime is for a release's proxy at the caller, which drops a message whenever a link is slow to open.
-	lossAtAnyTime = loss{senders: []phase{before, during, after}, uncounted: true}
 )
 
 // messageRoute is the numbered messages of a trial on one route.
