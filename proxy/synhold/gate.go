@@ -179,10 +179,9 @@ func (g *Gate) releaseIfStalled() bool {
 		return false
 	}
 
+	// The clients of settled calls may still be waiting. If one has given up, its kernel resets the handshake.
 	for _, call := range g.calls {
-		if !call.isSettled {
-			g.requestLocked(requestAccept, call.syn)
-		}
+		g.requestLocked(requestAccept, call.syn)
 	}
 
 	return true

@@ -76,7 +76,7 @@ func TestGateFailsBeforeItReportsALostSYN(t *testing.T) {
 	}
 }
 
-// idleListeners starts calls that never finish, like those of an overloaded proxy.
+// idleListeners leaves the calls to the test.
 type idleListeners struct{ started chan *Call }
 
 func (idleListeners) SetHolding(bool) {}
@@ -97,10 +97,24 @@ func TestGateReleasesHeldClientsOnlyAfterAStall(t *testing.T) {
 	t.Parallel()
 
 	syn := capturedSYN("250.0.0.0:40000", "127.0.0.1:15001")
+	stall, release := []byte{noticeStalled, noticeStopping}, append([]byte{requestAccept}, syn.packet()...)
 
-	for name, row := range map[string]struct{ notices, want []byte }{
-		"stall":   {[]byte{noticeStalled, noticeStopping}, append([]byte{requestAccept}, syn.packet()...)},
-		"restart": {[]byte{noticeStopping}, nil},
+	overloaded := func(*Call) {}
+	pushedBack := func(call *Call) { call.Finish() }
+	timedOut := func(call *Call) {
+		for range call.Attempts(t.Context()) { //nolint:revive // each attempt ends without a response
+		}
+		call.Finish()
+	}
+
+	for name, row := range map[string]struct {
+		serve         func(*Call)
+		notices, want []byte
+	}{
+		"stall during an attempt": {overloaded, stall, release},
+		"stall between attempts":  {timedOut, stall, release},
+		"stall after pushback":    {pushedBack, stall, release},
+		"restart":                 {overloaded, []byte{noticeStopping}, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -117,7 +131,7 @@ func TestGateReleasesHeldClientsOnlyAfterAStall(t *testing.T) {
 
 			check.Must(kernel.Write(logMessage(PrefixDialed, capturedSYN("10.0.0.1:40000", "10.0.0.2:80"))))
 			check.Must(kernel.Write(logMessage(PrefixCaptured, syn)))
-			<-listeners.started
+			go row.serve(<-listeners.started)
 
 			for _, notice := range row.notices {
 				check.Must(agent.Write([]byte{notice}))
