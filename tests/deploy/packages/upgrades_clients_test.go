@@ -5,7 +5,6 @@ package packages_test
 import (
 	"bufio"
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -28,6 +27,14 @@ import (
 
 // A longSession exchanges data on one connection, and fails once that has been closed. It never reconnects.
 type longSession func() error
+
+// closedError is the error of a longSession that knows when it was closed.
+type closedError struct {
+	at     time.Time
+	output string
+}
+
+func (e *closedError) Error() string { return e.output }
 
 const localSQL = "psql --host 127.0.0.1 --username postgres --no-align --tuples-only --command "
 
@@ -86,7 +93,7 @@ pg_receivewal -h 127.0.0.1 -p 9002 -U postgres --directory /tmp/wal --synchronou
 		var exited error
 		check.Eventually(t, "pg_receivewal catches up or exits", func() bool {
 			if _, err := client.Try("systemctl is-active replica"); err != nil {
-				exited = errors.New(client.Must("journalctl --unit replica --output cat"))
+				exited = replicaExit(t, client)
 				return true
 			}
 			return primary.Must(localSQL+flushed) == "t"
@@ -94,6 +101,17 @@ pg_receivewal -h 127.0.0.1 -p 9002 -U postgres --directory /tmp/wal --synchronou
 
 		return exited
 	}
+}
+
+// replicaExit asks systemd when pg_receivewal exited, because an exchange runs several commands before it notices.
+func replicaExit(t *testing.T, client *machines.Debian) error {
+	t.Helper()
+
+	exit := client.Must("systemctl show replica --property ExecMainExitTimestamp --value --timestamp us+utc")
+	at, err := time.Parse("Mon "+time.DateTime+" MST", exit)
+	check.NoError(t, err)
+
+	return &closedError{at: at, output: client.Must("journalctl --unit replica --output cat")}
 }
 
 // serveHTTP serves a WebSocket echo at /socket, and an empty response elsewhere.

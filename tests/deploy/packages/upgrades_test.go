@@ -4,6 +4,7 @@ package packages_test
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"regexp"
 	"slices"
@@ -124,8 +125,16 @@ func (m *upgradeMesh) wantOpen(t *testing.T, after string) {
 func (m *upgradeMesh) wantClosed(t *testing.T, name, change string, effective time.Time) {
 	t.Helper()
 
-	check.Eventually(t, change+" closes the "+name, func() bool { return m.sessions[name]() != nil })
+	var err error
+	check.Eventually(t, change+" closes the "+name, func() bool {
+		err = m.sessions[name]()
+		return err != nil
+	})
+
 	took := time.Since(effective)
+	if closed, ok := errors.AsType[*closedError](err); ok {
+		took = closed.at.Sub(effective)
+	}
 	if took < 0 {
 		t.Errorf("the %s was closed %s before %s", name, -took, change)
 	}
