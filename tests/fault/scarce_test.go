@@ -8,12 +8,12 @@ import (
 	"os/exec"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/meshd/meshd/tests/fault/cluster"
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/machines"
 )
 
 // TestBusyMachine: eight programs that never rest share the machine with the
@@ -30,8 +30,7 @@ func TestBusyMachine(t *testing.T) {
 		var busy []*exec.Cmd
 		for range 8 {
 			cmd := exec.Command("sh", "-c", "while :; do :; done")
-			cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-			if err := cmd.Start(); err != nil {
+			if err := machines.Spawn(cmd); err != nil {
 				r.Fatal(err)
 			}
 			busy = append(busy, cmd)

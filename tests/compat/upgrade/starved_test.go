@@ -8,12 +8,12 @@ import (
 	"os/exec"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/testutil/check"
+	"github.com/meshd/meshd/tests/testutil/machines"
 	"github.com/meshd/meshd/tests/testutil/meshtest"
 	"github.com/meshd/meshd/tests/testutil/programs"
 )
@@ -28,8 +28,7 @@ func TestStarvedServers(t *testing.T) {
 	var group sync.WaitGroup
 	for range 8 {
 		loop := exec.CommandContext(ctx, "sh", "-c", "while :; do :; done")
-		loop.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-		check.NoError(t, loop.Start())
+		check.NoError(t, machines.Spawn(loop))
 		group.Go(func() { _ = loop.Wait() }) // it is always killed
 	}
 

@@ -6,7 +6,6 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"syscall"
 	"testing"
 
 	"github.com/meshd/meshd/tests/testutil/check"
@@ -29,11 +28,13 @@ func ParallelRow(t *testing.T, do func(r *Run)) {
 	args := slices.DeleteFunc(slices.Clone(os.Args[1:]), func(arg string) bool { return strings.HasPrefix(arg, "-test.testlogfile") })
 	cmd := exec.CommandContext(t.Context(), check.Must(os.Executable()), append(args, "-test.run="+pattern, "-test.count=1", "-test.v=true")...)
 	cmd.Env = append(machines.Unisolated(), childEnv+"=1")
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	out, err := cmd.CombinedOutput()
+	var out strings.Builder
+	cmd.Stdout, cmd.Stderr = &out, &out
+	check.NoError(t, machines.Spawn(cmd))
+	err := cmd.Wait()
 	// The prefix keeps go test from taking the child's status lines for its own.
-	t.Log(strings.ReplaceAll("\n"+strings.TrimSpace(string(out)), "\n", "\n| "))
-	if err != nil || !strings.Contains(string(out), "--- PASS: "+t.Name()+" ") {
+	t.Log(strings.ReplaceAll("\n"+strings.TrimSpace(out.String()), "\n", "\n| "))
+	if err != nil || !strings.Contains(out.String(), "--- PASS: "+t.Name()+" ") {
 		t.Errorf("the test didn't pass in its own process: %v", err)
 	}
 }

@@ -54,7 +54,9 @@ func (m *mesh) runReplication() (verify func()) {
 	primary.Run("chown", "postgres", dir)
 
 	serve := func(h *host, data string) {
-		h.Machine.Start("postgres", "setpriv", asPostgres(m.t, "postgres", "-D", data, "-F", "-h", "127.0.0.1", "-k", "")...)
+		server := asPostgres(m.t, "postgres", "-D", data, "-F", "-h", "127.0.0.1", "-k", "")
+		// Changing the user clears the parent-death signal. It is only safe with Start, whose thread doesn't exit.
+		h.Machine.Start("postgres", "setpriv", append([]string{"--pdeathsig=KILL"}, server...)...)
 		m.awaitCommand(h, "psql", query("5432", "SELECT 1")...)
 	}
 
@@ -101,7 +103,7 @@ func asPostgres(t *testing.T, program string, args ...string) []string {
 		t.Fatal("PostgreSQL is not installed: run make setup")
 	}
 
-	return append([]string{"--reuid=postgres", "--regid=postgres", "--clear-groups", "--pdeathsig=KILL", paths[len(paths)-1]}, args...)
+	return append([]string{"--reuid=postgres", "--regid=postgres", "--clear-groups", paths[len(paths)-1]}, args...)
 }
 
 // query returns the arguments for psql that run a statement on a local port.

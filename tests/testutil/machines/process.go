@@ -43,8 +43,8 @@ func (h *Host) Start(label, name string, args ...string) *Process {
 	}
 	p.cmd.Stdout, p.cmd.Stderr = out, out
 	// ip netns exec replaces itself, so that the PID is the daemon's own.
-	p.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
-	if err := spawn(p.cmd); err != nil {
+	p.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	if err := Spawn(p.cmd); err != nil {
 		h.T.Fatal(err)
 	}
 	go func() {
@@ -75,7 +75,13 @@ var spawns = sync.OnceValue(func() chan<- func() {
 	return work
 })
 
-func spawn(cmd *exec.Cmd) error {
+// Spawn starts a command that is killed when the test process exits, and not before.
+func Spawn(cmd *exec.Cmd) error {
+	if cmd.SysProcAttr == nil {
+		cmd.SysProcAttr = &syscall.SysProcAttr{}
+	}
+	cmd.SysProcAttr.Pdeathsig = syscall.SIGKILL
+
 	done := make(chan error)
 	spawns() <- func() { done <- cmd.Start() }
 	return <-done

@@ -88,7 +88,7 @@ func (c Cable) carry(ctx context.Context, copies *sync.WaitGroup, from, to *os.F
 	filter := exec.CommandContext(ctx, "wirefilter", "-d", fmt.Sprint(c.Delay.Milliseconds()))
 	in, _ := filter.StdinPipe() // these fail for want of descriptors, and then so does the start
 	out, _ := filter.StdoutPipe()
-	if err := spawn(filter); err != nil {
+	if err := Spawn(filter); err != nil {
 		return err
 	}
 	copies.Go(func() {
