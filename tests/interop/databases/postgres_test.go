@@ -47,6 +47,10 @@ func TestPostgresGateway(t *testing.T) {
 	r.define("services.d/edge.hcl", m.app)
 	m.apply(r.text("edge.hcl"))
 
+	db := m.db[0] // the gateway's clients come from its own address
+	db.must(postgres, "sh", "-c", "echo 'host shop shop "+db.Address+"/32 scram-sha-256' >>"+postgres.home+"/data/pg_hba.conf")
+	db.must(postgres, psql("postgres", "SELECT pg_reload_conf()")...)
+
 	outside := m.server // it has no agent or proxy
 	outside.put("/etc/hosts", m.app.Address+" orders.example.com other.example.com\n", 0o644)
 	outside.put(shop.home+"/.postgresql/root.crt", string(check.Must(os.ReadFile(pki.Root.CertFile))), 0o644)
