@@ -34,11 +34,14 @@ type site struct {
 }
 
 // prepareMachine makes a machine start only the units that the test enables, and gives it a stand-in for sudo.
+// Redis's unit may only load libraries from /usr/lib, but the host's loader can prefer others, such as those of a newer GCC.
 const prepareMachine = `set -e
 cd /etc/systemd/system && rm -rf multi-user.target.wants timers.target.wants sockets.target.wants
 ln -s /dev/null /etc/systemd/system/getty.target
 mkdir -p /etc/systemd/system/vm.target.wants
 ln -s /lib/systemd/system/multi-user.target /etc/systemd/system/vm.target.wants/
+mkdir -p /etc/systemd/system/redis-server.service.d
+printf '[Service]\nNoExecPaths=\n' >/etc/systemd/system/redis-server.service.d/libraries.conf
 printf '#!/bin/sh\nexec "$@"\n' >/usr/local/sbin/sudo
 chmod +x /usr/local/sbin/sudo`
 
