@@ -179,9 +179,14 @@ func (g *Gate) releaseIfStalled() bool {
 		return false
 	}
 
-	// The clients of settled calls may still be waiting. If one has given up, its kernel resets the handshake.
-	for _, call := range g.calls {
-		g.requestLocked(requestAccept, call.syn)
+	// The clients of settled calls may still be waiting. They go last, because the channel can fill up. If one has
+	// given up, its kernel resets the handshake.
+	for _, settled := range []bool{false, true} {
+		for _, call := range g.calls {
+			if call.isSettled == settled {
+				g.requestLocked(requestAccept, call.syn)
+			}
+		}
 	}
 
 	return true

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 )
 
@@ -136,7 +137,10 @@ func (r *Responder) respond() error {
 	request := make([]byte, 1+maxSegmentSize)
 
 	for {
-		n, _ := r.proxy.Read(request)
+		n, err := r.proxy.Read(request)
+		if errors.Is(err, syscall.ECONNRESET) {
+			continue // the proxy left confirmations unread; its last requests follow
+		}
 		if n == 0 {
 			return nil
 		}

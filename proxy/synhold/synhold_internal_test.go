@@ -4,6 +4,7 @@ package synhold
 
 import (
 	"bytes"
+	"errors"
 	"io"
 	"net/netip"
 	"slices"
@@ -47,6 +48,20 @@ func TestResponderSendsOnlyCapturedHandshakes(t *testing.T) {
 		if got != row.want || (err == nil) == (row.want == segment{}) {
 			t.Errorf("%s: got %+v, %v; want %+v", name, got, err, row.want)
 		}
+	}
+}
+
+func TestResponderReadsRequestsAfterTheProxyHasHungUp(t *testing.T) {
+	agent, proxy, err := openChannel()
+	check.NoError(t, err)
+	t.Cleanup(func() { _ = agent.Close() })
+
+	check.Must(agent.Write([]byte{requestAccept})) // a confirmation that stays unread
+	check.Must(proxy.Write([]byte{requestBlocked}))
+	check.NoError(t, proxy.Close())
+
+	if err := (&Responder{proxy: agent}).respond(); !errors.Is(err, ErrBlocked) {
+		t.Errorf("got %v, want %v", err, ErrBlocked)
 	}
 }
 
