@@ -6,6 +6,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/meter"
+	"github.com/meshd/meshd/proxy/internal/delivery"
 	"github.com/meshd/meshd/proxy/internal/pacing"
 	"github.com/meshd/meshd/proxy/internal/splice"
 	"github.com/meshd/meshd/proxy/meshlink"
@@ -146,7 +147,15 @@ func (c sessionOwner) Count(fromClient bool, n int64) {
 }
 
 // HalfClosed implements splice.Owner.
-func (c sessionOwner) HalfClosed() { c.wake() }
+func (c sessionOwner) HalfClosed() {
+	if c.upstream != nil && !c.upstream.responded.Load() && !c.usage.ServerEnded.Load() {
+		if idle, byClient := c.lastWrite(time.Now()); byClient && idle < delivery.CloseWindow {
+			c.upstream.oneWaySessions.Add(1)
+		}
+	}
+
+	c.wake()
+}
 
 // SavesMemory implements splice.Owner.
 func (c sessionOwner) SavesMemory() bool { return c.permit.SavesMemory() }

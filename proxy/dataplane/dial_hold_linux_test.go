@@ -2,6 +2,7 @@ package dataplane_test
 
 import (
 	"io"
+	"net"
 	"slices"
 	"syscall"
 	"testing"
@@ -193,6 +194,34 @@ func TestLingeringSenderWaitsForAnApplicationThatNeverResponds(t *testing.T) {
 
 	end()
 	app.await(t, 3)
+}
+
+func TestPromptClosesShowOneWaySenders(t *testing.T) {
+	t.Parallel()
+
+	m, _ := newCollectorMesh(t, catalog.ProtocolTCP)
+
+	check.Eventually(t, "a session counts", func() bool {
+		sendAndClose(t, m.upstream, 1)
+		return dataplane.OneWaySessions(m.a.plane) > 0
+	})
+}
+
+func TestDeadBackendDoesNotShowOneWaySenders(t *testing.T) {
+	t.Parallel()
+
+	frontEnd := serveTCP(t, func(conn *net.TCPConn) { _, _ = conn.Read(make([]byte, 64)) })
+	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{frontEnd}, intention: allow()})
+
+	for range 10 {
+		client := dial(t, m.upstream)
+		check.Must(io.WriteString(client, "INCR n\r\n"))
+		check.Must(io.ReadAll(client))
+		check.NoError(t, client.Close())
+	}
+
+	check.Eventually(t, "the sessions have ended", func() bool { return m.a.plane.Left() == 0 })
+	same(t, "one-way sessions", dataplane.OneWaySessions(m.a.plane), 0)
 }
 
 func TestQueueOfAStoppedProxy(t *testing.T) {

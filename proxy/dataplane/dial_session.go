@@ -111,7 +111,10 @@ func (f *upstreamSide) Try(ctx context.Context) delivery.Attempt {
 	attempt := delivery.Attempt{
 		Obstacle: f.obstacle, Pause: pause, Limited: f.to.patience > 0,
 		Roles: f.to.cluster.Roles != nil || f.route.cluster.Roles != nil || f.conn.adopted != nil && f.conn.adopted.lease != nil,
-		Mute:  f.load != nil && f.load.endedSilently.Load() && !f.load.responded.Load(),
+	}
+
+	if f.load != nil && !f.load.responded.Load() {
+		attempt.Mute, attempt.OneWaySessions = f.load.endedSilently.Load(), f.load.oneWaySessions.Load()
 	}
 
 	if f.obstacle == delivery.None {

@@ -73,3 +73,12 @@ func Waiting(p *Plane) int { return p.intake.backlog.Total() }
 func AnyStalled(p *Plane) bool {
 	return slices.ContainsFunc(slices.Collect(p.plan.current().allEndpoints()), (*endpoint).stalled)
 }
+
+// OneWaySessions returns how many sessions count as evidence of one-way senders.
+func OneWaySessions(p *Plane) (count int64) {
+	for _, cluster := range p.plan.current().clusters {
+		count += cluster.breaker.oneWaySessions.Load()
+	}
+
+	return count
+}

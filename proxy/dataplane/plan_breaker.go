@@ -40,6 +40,8 @@ type load struct {
 	waiters                     waitSlots
 	// responded is set once a TCP session has had data from the application, and endedSilently once one has ended without any.
 	responded, endedSilently atomic.Bool
+	// oneWaySessions counts the TCP sessions whose client closed first, right after it wrote. It stops once responded is set.
+	oneWaySessions atomic.Int64
 	// unshared is set once requests have also counted as connections.
 	unshared atomic.Bool
 	// nearLimit maps each limit that has reached 80% to the time this was logged, or to nil if it hasn't been logged yet.

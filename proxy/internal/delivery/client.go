@@ -8,9 +8,12 @@ import (
 	"github.com/meshd/meshd/internal/retry"
 )
 
-// closeWindow is how soon after its last write a one-way sender closes. It is below the shortest timeout that clients
+// CloseWindow is how soon after its last write a one-way sender closes. It is below the shortest timeout that clients
 // use, 20 ms, by more than one tick of the kernel's clock.
-const closeWindow = 15 * time.Millisecond
+const CloseWindow = 15 * time.Millisecond
+
+// maxPreemption is how long a busy host can delay a one-way sender between its write and its close.
+const maxPreemption = 250 * time.Millisecond
 
 // watchInterval is well below the idle time after which the kernel probes a client.
 const watchInterval = 2 * time.Second
@@ -46,6 +49,7 @@ type Client struct {
 	closed Sender // the kind of client that has closed, once that is known; later packets would hide when it closed
 	http   bool
 	waited bool // it was seen to wait for a response, and its socket won't show that
+	brief  bool // see lingeredBriefly
 }
 
 // NewClient returns the client of a session that starts now. socket is nil if the client is still in connect().
@@ -62,7 +66,7 @@ func (c *Client) Sender() Sender {
 func (c *Client) Settle(ctx context.Context) Sender {
 	sender, active := c.inspect()
 
-	for waits := 0; active && waits < maxSettleWaits && retry.Sleep(ctx, closeWindow); waits++ {
+	for waits := 0; active && waits < maxSettleWaits && retry.Sleep(ctx, CloseWindow); waits++ {
 		sender, active = c.inspect()
 	}
 
@@ -82,7 +86,7 @@ func (c *Client) inspect() (_ Sender, active bool) {
 	c.http = state.HTTP
 
 	if !state.Timed { // assume that it wrote at once, and has only just closed
-		state.SinceData, state.Lingered = age, age-closeWindow
+		state.SinceData, state.Lingered = age, age-CloseWindow
 	}
 
 	switch {
@@ -90,11 +94,11 @@ func (c *Client) inspect() (_ Sender, active bool) {
 		return Gone, false
 	case c.closed != Connected:
 	case !state.Closed || state.Reading:
-		c.waited = c.waited || (state.Reading || !state.Timed) && age >= closeWindow
+		c.waited = c.waited || (state.Reading || !state.Timed) && age >= CloseWindow
 
-		return Connected, state.SinceData < closeWindow
-	case c.waited || state.Reset || state.Lingered >= closeWindow:
-		c.closed = GaveUp
+		return Connected, state.SinceData < CloseWindow
+	case c.waited || state.Reset || state.Lingered >= CloseWindow:
+		c.closed, c.brief = GaveUp, !c.waited && !state.Reset && state.Lingered < maxPreemption
 	default:
 		c.closed = OneWay
 	}
@@ -108,6 +112,14 @@ func (c *Client) sentHTTP() bool {
 	defer c.mu.Unlock()
 
 	return c.http
+}
+
+// lingeredBriefly reports whether only a short delay before its close made the client count as GaveUp.
+func (c *Client) lingeredBriefly() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	return c.brief
 }
 
 // arrivedAfter reports whether the client is known to have come after t. It may have waited in the kernel's queue.
@@ -131,7 +143,7 @@ func (c *Client) watch() (stop func()) {
 	mu.Lock()
 	defer mu.Unlock()
 
-	timer = time.AfterFunc(closeWindow, func() {
+	timer = time.AfterFunc(CloseWindow, func() {
 		mu.Lock()
 		defer mu.Unlock()
 

@@ -8,6 +8,9 @@ import (
 // Patience is how long a session waits while its destination accepts none. A direct connect() tries for about as long.
 const Patience = 2 * time.Minute
 
+// minOneWaySessions is how many sessions show that an application's clients are one-way senders.
+const minOneWaySessions = 10
+
 // An Obstacle is what keeps a session from its application. If instances have different ones, the lowest counts.
 type Obstacle uint8
 
@@ -74,6 +77,7 @@ type situation struct {
 
 	sender     Sender
 	http       bool
+	brief      bool // see Client.lingeredBriefly
 	blockedFor time.Duration
 	// noWaitForOutage is set if holding would delay a stop, or if backpressure can't bound it.
 	noWaitForOutage bool
@@ -81,11 +85,16 @@ type situation struct {
 
 // mustNotRun reports whether the client may have retried elsewhere by now.
 func (s situation) mustNotRun() bool {
-	if s.sender == GaveUp {
+	if s.sender == GaveUp && !s.preempted() {
 		return s.metOutage || s.metBacklog && !s.Mute
 	}
 
 	return s.sender == OneWay && s.http && s.metOutage
+}
+
+// preempted reports whether a client that seems to have given up is a one-way sender that its host has delayed.
+func (s situation) preempted() bool {
+	return s.brief && !s.http && s.Mute && s.OneWaySessions >= minOneWaySessions
 }
 
 // decide says whether a session is delivered, waits or is given up. DESIGN.md has the reasons.

@@ -35,6 +35,8 @@ type Attempt struct {
 	Roles bool
 	// Mute is set if the application has finished sessions, but never sent a byte. Its clients can't have waited for a response.
 	Mute bool
+	// OneWaySessions is how many clients have closed within CloseWindow, before a Mute application did.
+	OneWaySessions int64
 	// Interrupted is set if the attempt has succeeded, but an outage has delayed it.
 	Interrupted bool
 }
@@ -130,6 +132,8 @@ func (s *Session) review(ctx context.Context) Verdict {
 		blockage: s.latest, sender: s.Client.Sender(), http: s.Client.sentHTTP(),
 		noWaitForOutage: s.Stopping.Load() || s.Waiter.Backlog == nil,
 	}
+
+	now.brief = s.Client.lingeredBriefly()
 
 	if !s.latest.since.IsZero() {
 		now.blockedFor = min(time.Since(s.latest.since), time.Since(s.Client.since))

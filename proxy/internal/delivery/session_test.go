@@ -272,3 +272,30 @@ func TestOutageDoesNotDelayAStop(t *testing.T) {
 		}
 	})
 }
+
+func TestPreemptedSenderOutlastsAnOutage(t *testing.T) {
+	t.Parallel()
+
+	const preemption = 50 * time.Millisecond
+
+	for name, tc := range map[string]struct {
+		oneWaySessions int64
+		ends, closes   time.Duration
+		want           delivery.Verdict
+	}{
+		"preempted":          {10, preemption, preemption, delivery.Deliver},
+		"too few sessions":   {9, preemption, preemption, delivery.Lose},
+		"timed out":          {10, 300 * time.Millisecond, 300 * time.Millisecond, delivery.Lose},
+		"waited for a close": {10, 0, preemption, delivery.Lose},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			w := faultFor(cutNetwork, 3*time.Second)
+			w.mute, w.oneWaySessions = true, tc.oneWaySessions
+
+			sender := &call{world: w, start: time.Now(), ends: tc.ends, closes: tc.closes, timed: true}
+			if got := sender.open(t.Context()); got != tc.want {
+				t.Errorf("%s: the verdict is %v, want %v", name, got, tc.want)
+			}
+		})
+	}
+}

@@ -30,7 +30,7 @@ type State struct {
 
 // Abandoned reports whether the client has left data, waited for a response, and then closed.
 func (s State) Abandoned() bool {
-	return s.Closed && s.Unread && !s.Reading && s.Lingered >= closeWindow
+	return s.Closed && s.Unread && !s.Reading && s.Lingered >= CloseWindow
 }
 
 // Conn implements Socket for an accepted connection. A keepalive probe hides when the client closed, so it must be

@@ -48,6 +48,8 @@ type world struct {
 	backlog  waitq.Backlog
 	stopping atomic.Bool
 
+	oneWaySessions int64
+
 	mu         sync.Mutex
 	nextAccept time.Time // of the slow application
 }
@@ -165,7 +167,7 @@ func (c *call) Destination() delivery.Destination {
 
 // Try implements delivery.Route.
 func (c *call) Try(ctx context.Context) delivery.Attempt {
-	attempt := delivery.Attempt{Roles: c.world.roles, Mute: c.world.mute}
+	attempt := delivery.Attempt{Roles: c.world.roles, Mute: c.world.mute, OneWaySessions: c.world.oneWaySessions}
 	took := roundTrip
 
 	switch now := c.world.at(time.Now()); now.fault {
