@@ -117,7 +117,7 @@ func TestGateReleasesHeldClientsOnlyAfterAStall(t *testing.T) {
 	overloaded := func(*Call) {}
 	pushedBack := func(call *Call) { call.Finish() }
 	timedOut := func(call *Call) {
-		for range call.Attempts(t.Context()) { //nolint:revive // each attempt ends without a response
+		for range call.Attempts(t.Context()) { // each attempt ends without a response
 		}
 		call.Finish()
 	}
