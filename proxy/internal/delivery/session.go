@@ -129,11 +129,9 @@ func (s *Session) awaitTurn(ctx context.Context) Verdict {
 // review asks decide about the session as it is now.
 func (s *Session) review(ctx context.Context) Verdict {
 	now := situation{
-		blockage: s.latest, sender: s.Client.Sender(), http: s.Client.sentHTTP(),
+		blockage: s.latest, sender: s.Client.Sender(), http: s.Client.sentHTTP(), brief: s.Client.lingeredBriefly(),
 		noWaitForOutage: s.Stopping.Load() || s.Waiter.Backlog == nil,
 	}
-
-	now.brief = s.Client.lingeredBriefly()
 
 	if !s.latest.since.IsZero() {
 		now.blockedFor = min(time.Since(s.latest.since), time.Since(s.Client.since))
@@ -145,7 +143,7 @@ func (s *Session) review(ctx context.Context) Verdict {
 
 	// A refusal is faster than a one-way sender, which wouldn't notice a reset between its write and its close.
 	if decide(now) == Fail {
-		now.sender, now.http = s.Client.Settle(ctx), s.Client.sentHTTP()
+		now.sender, now.http, now.brief = s.Client.Settle(ctx), s.Client.sentHTTP(), s.Client.lingeredBriefly()
 	}
 
 	return decide(now)

@@ -278,6 +278,22 @@ func TestPreemptedSenderOutlastsAnOutage(t *testing.T) {
 
 	const preemption = 50 * time.Millisecond
 
+	t.Run("it closes while a refusal waits", func(t *testing.T) {
+		t.Parallel()
+
+		synctest.Test(t, func(t *testing.T) {
+			w := faultFor(restart, 3*time.Second)
+			w.mute, w.oneWaySessions = true, 10
+
+			const closes = delivery.CloseWindow + roundTrip/2
+
+			sender := &call{world: w, start: time.Now(), ends: closes, closes: closes, timed: true}
+			if got := sender.open(t.Context()); got != delivery.Deliver {
+				t.Errorf("the verdict is %v, want %v", got, delivery.Deliver)
+			}
+		})
+	})
+
 	for name, tc := range map[string]struct {
 		oneWaySessions int64
 		ends, closes   time.Duration
